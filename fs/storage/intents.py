@@ -31,7 +31,7 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.directory.directories import STAGING
-from fs.storage.manifests import list_records, read_record
+from fs.storage.manifests import Manifest, list_records, manifest_key, read_record
 from fs.storage.object_metadata import PREFIX, is_usable_part
 
 log = logging.getLogger("ckptfs.upload")
@@ -68,7 +68,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """Gives a key, which has the ETag *before*, an object with *meta*; without them, deletes it.
 
     The contents are those of the upload, of the first of *sources* that has them, or else *data*.
-    *spare*: the key to which the old object is copied first.
+    *spare*: the key to which the old object is copied first. *series*: its manifest may name such a key instead.
     """
 
     key: str
@@ -79,6 +79,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     sources: tuple[str, ...] = ()
     source_etag: str = ""
     spare: str = ""
+    series: str = ""
 
     def __post_init__(self) -> None:
         _require_path(self.key)
@@ -150,6 +151,7 @@ class _Finisher:
         self._directory = as_directory(store)
         self._intent = intent
         self._on_progress = on_progress
+        self._spares: dict[str, dict[str, str]] = {}  # by series and key
         self._moves = [move for move in intent.moves if not self._is_moved(move)]
 
     def run(self) -> bool:
@@ -216,8 +218,9 @@ class _Finisher:
         if change.has_result(old):
             return
         expect = None if key.endswith("/") else change.before if old else ABSENT
-        if change.spare and old is not None and self._head(change.spare) is None:
-            store.copy(key, change.spare, old.meta, change.before)
+        spare = self._spare_of(change)
+        if spare and old is not None and self._head(spare) is None:
+            store.copy(key, spare, old.meta, change.before)
         if change.meta is None:
             store.delete(key, expect)
         elif change.upload_id:
@@ -227,6 +230,15 @@ class _Finisher:
             store.copy(source.key, key, change.meta, source.etag, expect)
         else:
             store.put(key, change.data, change.meta, expect)
+
+    def _spare_of(self, change: NameChange) -> str:
+        if not change.series:
+            return change.spare
+        if change.series not in self._spares:
+            manifest = read_record(self._store, manifest_key(change.series), Manifest)
+            files = manifest.files if manifest else ()
+            self._spares[change.series] = {one.path: one.spare for one in files}
+        return self._spares[change.series].get(change.key, "")
 
     def _source_of(self, change: NameChange) -> ObjectInfo:
         for info in filter(None, map(self._head, change.sources)):

@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from fs.checkpoints.names import is_log
@@ -19,15 +19,16 @@ from fs.checkpoints.records import may_hold_weights
 from fs.checkpoints.writes import role_in_job
 from fs.keeper.book import KeptSeries
 from fs.metadata.object_table import StoredObject
-from fs.policy.series import UploadAction
+from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.threads import in_slices
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference
 from fs.upload.plan import PathSet
-from fs.upload.scheduler import Schedule
+from fs.upload.scheduler import KEPT, Schedule
 
 ALIKE = 0.99  # of the size of a save
+ReplacedObjects = Mapping[KeptSeries, list[StoredObject]]
 
 
 class EarlyDeletions:
@@ -55,13 +56,17 @@ class EarlyDeletions:
             for ino in series.spared
         }
 
-    async def note_published(self, unit: str, spared: set[int], saved: list[Difference]) -> None:
-        """*spared*: the result of `spared_in` at the instant of the cut. *saved*: its uploads, if they are a save."""
-        self._overdue.pop(unit, None)
-        if not spared:
-            return
-        self._overdue[unit], book, new_bytes = spared, self._schedule.book, Counter[str]()
-        async for found in in_slices(saved):
+    def spared_since(
+        self, changes: Mapping[str, Difference], stays: Mapping[str, UploadDecision]
+    ) -> set[int]:
+        """Returns the deleted inodes of a snapshot whose series the keeper has learned only after their deletion."""
+        kept = (changes[key] for key, decision in stays.items() if decision is KEPT)
+        return {found.old.ino for found in kept if found.old and not found.new}
+
+    async def replaced_by(self, spared: set[int], saved: list[Difference]) -> ReplacedObjects:
+        """Returns the objects among *spared* (see `spared_in`) that the uploads of a whole save replace."""
+        book, new_bytes, replaced = self._schedule.book, Counter[str](), defaultdict(list)
+        async for found in in_slices(saved if spared else ()):
             new_bytes[role_in_job(found.key)] += found.size
         checkpoints = defaultdict(list)
         async for ino in in_slices(spared if saved else ()):
@@ -76,7 +81,24 @@ class EarlyDeletions:
                 role in new_bytes and new_bytes[role] >= ALIKE * old_bytes[role]
                 for role in old_bytes
             ):
-                self.replaced.setdefault(series, set()).update(row.ino for row in rows)
+                replaced[series].extend(rows)
+        return replaced
+
+    def note_published(self, unit: str, spared: set[int], replaced: ReplacedObjects) -> None:
+        """*spared*: the result of `spared_in` at the instant of the cut."""
+        self._overdue.pop(unit, None)
+        if spared:
+            self._overdue[unit] = spared
+        for series, rows in replaced.items():
+            self.replaced.setdefault(series, set()).update(row.ino for row in rows)
+
+    def is_leaving(self, series: KeptSeries, row: StoredObject) -> bool:
+        """Returns whether a replaced object is about to be deleted."""
+        transfer, differences = self._transfer, self._differences
+        if transfer.objects.get(row.key) != row or transfer.paths.find(row.key) is not None:
+            return False
+        is_due = differences.is_changing(row.key) and row.key not in differences.decisions
+        return is_due or series in self.replaced or not differences.is_examined(row.ino)
 
     def release_replaced(self) -> bool:
         """Turns replaced objects into differences, after the manifests that make their spare copies unnecessary."""

@@ -100,15 +100,17 @@ class Round(Staging):
                 while self._uploads:
                     publisher.uploads.pass_on(self._uploads.popitem()[1])
                 return True
+            spared |= publisher.deletions.spared_since(changes, plan.stays)
+            saved = plan.uploads if self._is_exact and choice.is_whole else []
+            replaced = await publisher.deletions.replaced_by(spared, saved)
             if plan.uploads or plan.first or plan.last:
                 async with publisher.safe.changing(self._series):
                     if any(series.recovered_s >= self._began_s for series in self._series):
                         raise SnapshotOutdated
                     await self._save_kept(plan.uploads)
-                    await Switch(publisher, self, self._unit).run(plan)
+                    await Switch(publisher, self, self._unit, replaced).run(plan)
             publisher.cuts.note_published(self._unit, choice)
-            saved = plan.uploads if self._is_exact and choice.is_whole else []
-            await publisher.deletions.note_published(self._unit, spared, saved)
+            publisher.deletions.note_published(self._unit, spared, replaced)
             if self._checkpoints:
                 self._transfer.open_files.pins.end_alarm()
         except (SnapshotOutdated, KeyRefused):

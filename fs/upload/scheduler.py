@@ -33,6 +33,7 @@ UNKNOWN_REMOVAL_NS = 5 * 10**9  # until then, a numbered directory may follow it
 APPEND_INTERVAL_NS = 20 * 10**9  # users follow a log in the store
 MAX_BACKLOG = 2
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
+KEPT = UploadDecision(UploadAction.HOLD, "it is retained, or part of the last safe checkpoint")
 
 
 class Schedule:
@@ -230,9 +231,7 @@ class Schedule:
             return UploadDecision(UploadAction.HOLD, problem)
         if found.old is not None and not found.forced and retention.keeps(found.old):
             self.differences.recheck(found.old.ino)
-            return UploadDecision(
-                UploadAction.HOLD, "it is retained, or part of the last safe checkpoint"
-            )
+            return KEPT
         is_recent = now_ns - found.since_ns < UNKNOWN_REMOVAL_NS and not found.forced
         if is_recent and found.old is not None and retention.may_keep_soon(found.old):
             return UploadDecision(UploadAction.HOLD, "it is retained if its directory is removed")

@@ -46,7 +46,6 @@ from fs.types import Attr, InodeNumber
 from fs.upload.closed_versions import ClosedVersions
 from fs.upload.context import MAX_RELAYED_BYTES, SnapshotOutdated
 from fs.upload.cuts import Cuts
-from fs.upload.deletions import EarlyDeletions
 from fs.upload.differences import Difference
 from fs.upload.followers import Followers
 from fs.upload.multipart import CompletedParts, MultipartUpload
@@ -82,7 +81,6 @@ class RoundOwner(SwitchOwner, Protocol):
     cuts: Cuts
     closed: ClosedVersions
     scopes: Scopes
-    deletions: EarlyDeletions
     schedule: Schedule
     safe: SafeStore
     uploads: RunningUploads
@@ -106,12 +104,6 @@ class RoundOwner(SwitchOwner, Protocol):
     def reconsider(self) -> None: ...
 
     def wake(self) -> None: ...
-
-    def start_task(self, task: Callable[[], Awaitable[None]]) -> None: ...
-
-    def report_progress(self) -> None: ...
-
-    async def next_progress(self) -> None: ...
 
 
 class Staging:

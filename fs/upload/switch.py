@@ -3,6 +3,7 @@
 Invariants:
 - The order is: new directories are filled under hidden names, the intent is whole (fs.storage.intents), directories
   move, and the other keys change as fs.upload.plan says.
+- The checkpoint that a cut replaces leaves after the new manifest (fs.upload.deletions). The intent stays until then.
 - An object in a hidden directory has no record, so its file does not count as stored.
 - A directory that cannot be filled or moved changes file by file in the next round.
 """
@@ -12,12 +13,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Protocol
 
 from fs.checkpoints.names import is_log
 from fs.checkpoints.records import may_hold_weights, replace, series_id
+from fs.keeper.book import KeptSeries
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.storage.base import HIDDEN, SPARE, PlainDirectory, StoreError, as_directory
 from fs.storage.checksums import Digests
@@ -29,12 +31,14 @@ from fs.storage.object_metadata import metadata_of
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from fs.upload.context import SnapshotOutdated, TransferContext
+from fs.upload.deletions import EarlyDeletions, ReplacedObjects
 from fs.upload.differences import Difference, Differences
 from fs.upload.moves import MovePlanner, moved_row
 from fs.upload.multipart import CompletedParts
 from fs.upload.object_writer import MovedObject, ObjectWriter
 from fs.upload.plan import Plan, make_plan
 from fs.upload.remains import Remains
+from fs.upload.scheduler import KEPT
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -48,7 +52,14 @@ class SwitchOwner(Protocol):
     writer: ObjectWriter
     differences: Differences
     remains: Remains
+    deletions: EarlyDeletions
     unmovable: set[str]
+
+    def start_task(self, task: Callable[[], Awaitable[None]]) -> None: ...
+
+    def report_progress(self) -> None: ...
+
+    async def next_progress(self) -> None: ...
 
 
 class StagedRound(Protocol):
@@ -72,7 +83,9 @@ class StagedRound(Protocol):
 class Switch:
     """Takes *unit* to the cut of *own_round*. Raises SnapshotOutdated, KeyRefused."""
 
-    def __init__(self, publisher: SwitchOwner, own_round: StagedRound, unit: str) -> None:
+    def __init__(
+        self, publisher: SwitchOwner, own_round: StagedRound, unit: str, replaced: ReplacedObjects
+    ) -> None:
         self._publisher = publisher
         self._round = own_round
         self._unit = unit
@@ -83,30 +96,49 @@ class Switch:
         self._moves: list[DirectoryMove] = []
         self._filled: dict[str, MovedObject] = {}  # by their final keys
         self._new_keys: dict[tuple[int, int], str] = {}  # the first name of each new version
+        self._replaced = replaced
+        self._leaving: list[tuple[KeptSeries, StoredObject]] = []  # those of them in the intent
         self._written: Intent | None = None
 
     async def run(self, plan: Plan) -> None:
-        remains = self._publisher.remains
-        remains.running.add(self._key)
+        self._publisher.remains.running.add(self._key)
+        goes_on = False
         try:
             await self._run(plan)
+            goes_on = bool(self._leaving and self._written and self._written.is_whole)
         finally:
-            try:  # after a cancellation, the next publisher removes it
-                if self._written is not None:
-                    store = self._transfer.store
-                    await self._call(partial(remove_intent, store, self._key, self._written))
-            finally:
-                remains.running.discard(self._key)
+            if goes_on:
+                self._publisher.start_task(self._end_after_deletions)
+            else:
+                await self._end()
+
+    async def _end_after_deletions(self) -> None:
+        try:
+            async for series, row in in_slices(self._leaving):
+                while self._publisher.deletions.is_leaving(series, row):
+                    await self._publisher.next_progress()
+        finally:
+            await self._end()
+        self._publisher.report_progress()
+
+    async def _end(self) -> None:
+        try:  # after a cancellation, the next publisher removes it
+            if self._written is not None:
+                store = self._transfer.store
+                await self._call(partial(remove_intent, store, self._key, self._written))
+        finally:
+            self._publisher.remains.running.discard(self._key)
 
     async def _run(self, plan: Plan) -> None:
         directory, rest = as_directory(self._transfer.store), plan
         if directory is not None and any(found.key.endswith("/") for found in plan.uploads):
             rest = await self._prepare_directories(directory, plan)
+        later = await self._later_deletions(plan)
         if (
-            _needs_intent(len(self._moves), rest)
+            _needs_intent(len(self._moves), rest, len(later))
             and (changes := await self._changes_of(rest)) is not None
         ):
-            await self._write(Intent(1, tuple(self._moves), changes, is_whole=True))
+            await self._write(Intent(1, tuple(self._moves), changes + later, is_whole=True))
         for move in self._moves:
             await self._move(move)
         if self._moves:
@@ -270,6 +302,29 @@ class Switch:
                 changes.append(self._deletion(found))
         return tuple(changes)
 
+    async def _later_deletions(self, plan: Plan) -> tuple[NameChange, ...]:
+        """Returns the steps that remove the replaced checkpoints, pointers first."""
+        if not self._replaced or any(
+            why is not KEPT and not is_log(key) for key, why in plan.stays.items()
+        ):
+            return ()  # a pointer that stays may name them
+        planned = {found.key for found in (*plan.first, *plan.last, *plan.uploads)}
+        moved = tuple(key for move in self._moves for key in (move.source, move.key))
+        for series, rows in self._replaced.items():
+            async for row in in_slices(rows):
+                is_free = row.key not in planned and not row.key.startswith(moved)
+                if is_free and self._is_obsolete(row) and not self._transfer.paths.keys(row.ino):
+                    self._leaving.append((series, row))
+        if len(planned) + len(self._leaving) > MAX_CHANGES:
+            self._leaving = []
+        self._leaving.sort(key=lambda one: (bool(one[1].names), one[1].key), reverse=True)
+        return tuple(
+            [
+                NameChange(row.key, row.etag, series=series.record.name)
+                async for series, row in in_slices(self._leaving)
+            ]
+        )
+
     def _deletion(self, found: Difference) -> NameChange:
         if (old := found.old) is None:
             return NameChange(found.key)
@@ -298,7 +353,7 @@ class Switch:
         return None
 
 
-def _needs_intent(moves: int, plan: Plan) -> bool:
+def _needs_intent(moves: int, plan: Plan, later: int) -> bool:
     """Returns whether a kill between two requests could leave a part of a save."""
     files = [
         found for found in plan.uploads if found.has_new_contents and not found.key.endswith("/")
@@ -306,4 +361,4 @@ def _needs_intent(moves: int, plan: Plan) -> bool:
     files = [found for found in files if not is_log(found.key)]
     deleted = [found for found in (*plan.first, *plan.last) if not found.key.startswith(SPARE)]
     is_save = moves or any(one.old or may_hold_weights(one.key, one.size) for one in files)
-    return bool(is_save) and 1 < moves + len(files) + len(deleted) <= MAX_CHANGES
+    return bool(is_save) and 1 < moves + len(files) + len(deleted) + later <= MAX_CHANGES

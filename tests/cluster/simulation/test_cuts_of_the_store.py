@@ -4,6 +4,8 @@ import pytest
 
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_last_saves import ALONE
+from tests.cluster.simulation.test_new_mounts import replace_node
+from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
 
@@ -57,6 +59,28 @@ def test_only_a_full_arena_forces_half_a_save_into_the_store(has_room_left):
         assert ("run/step_4/a.pt" in stored(cluster)) != has_room_left
 
     run(story, **ALONE)
+
+
+@pytest.mark.parametrize("rules", mostly_long([[], [{"path": "**", "retain": "all"}]], []))
+def test_a_new_mount_finishes_the_rotation_of_a_cut(rules):
+    outcomes = []
+
+    def save(step):
+        removal = " ".join(f"-step_{step - 1}{name}" for name in ("/a.pt", "/b.pt", ""))
+        return f"step_{step}/a.pt step_{step}/b.pt {removal * (step > 1)} 10s"
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(" ".join(map(save, (1, 2, 3))))
+        cluster.store.plan.fail(times=-1, skip=len(outcomes))
+        await job.play(save(4))
+        is_over = node.parts.uploads.durability.publisher.is_idle()
+        await replace_node(cluster, node)
+        outcomes.append(("".join(sorted(key[9] for key in of_run(stored(cluster)))), is_over))
+
+    while not (outcomes and outcomes[-1][1]):
+        run(story, **ALONE, rules=rules)
+    assert {steps for steps, _ in outcomes} == ({"112233", "11223344"} if rules else {"33", "44"})
 
 
 def test_writers_that_never_pause_together_still_reach_the_store():

@@ -208,7 +208,7 @@ def test_a_new_keeper_of_a_full_store_keeps_its_checkpoint(tmp_path):
             await node.drained()
             mortal.room = 1
             await play(node, "step_2.pt -step_1.pt", files)
-            await node.publisher.wait_until(lambda: node.schedule.book.target_of("step_#.pt"))
+            await node.publisher.wait_until(lambda: node.schedule.book.target_of("step_#"))
             await node.publisher.keeper.until_reviewed("")
         async with node.running():
             await node.publisher.wait_until(node.transfer.is_full)
