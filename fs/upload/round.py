@@ -427,6 +427,8 @@ class Round(Staging):
             self._refused_pointer = reason if found.old_names else self._refused_pointer
             self._publisher.differences.decide(found, UploadDecision(UploadAction.HOLD, reason))
             return
+        if found.old and len(self._objects.of(found.old.ino)) > 1:
+            await self._publisher.differences.update()  # else its new copy would not count yet
         now = await self._require_expected(found)
         if now is None:
             return
