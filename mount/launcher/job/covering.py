@@ -14,7 +14,7 @@ from mount.cli.output import say_error
 SCRIPT_BYTES = 64 << 10
 # what fails, and a remedy, by the pattern of a call
 _TOOLS = {
-    r"(?:ssh|scp) (?![^;&|\n]*-F)": "ssh may refuse the site's configuration; pass -F ~/.ssh/config",
+    r"(?:ssh|scp) (?![^;&|\n]*-F)": "ssh may refuse the site's configuration; pass -F /dev/null, or your own",
     r"rsync (?![^;&|\n]*--no-g)": "rsync -a cannot keep your other groups; pass --no-group",
     r"(?:chgrp|newgrp|sudo) ": "chgrp, newgrp and sudo fail; run them before or after `ckptfs run`",
 }

@@ -19,11 +19,13 @@ from fs.storage.base import (
     SPARE,
     CannotAppend,
     KeyTaken,
+    NewLines,
     ObjectChanged,
     StoreError,
 )
 from fs.storage.checksums import Digests, digest
 from fs.storage.directory import directories
+from fs.storage.directory.shared_logs import mixed_etag
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import digests_as_metadata
 from fs.syscalls import libc
@@ -210,6 +212,23 @@ def test_only_a_proven_continuation_is_appended(store, root):
     with pytest.raises(KeyTaken):
         store.append("x.log", b"ours", meta_for(data + b"ours"), etag)
     assert read(store, "x.log") == data + b"theirs"
+
+
+def test_lines_are_added_once_after_those_of_others(store, root):
+    etag = store.put("x.log", b"1", meta_for(b"1"))
+    with open(root / "x.log", "ab", 0) as theirs:
+        theirs.write(b"a")
+        for tail in (b"2", b"2", b"23"):  # answers were lost
+            store.add_lines("x.log", NewLines(1, b"1", tail), etag)
+        theirs.write(b"b")
+    mixed = mixed_etag(3, b"123")
+    for rewritten, recorded in ((b"0", etag), (b"023", mixed)):
+        with pytest.raises(CannotAppend):
+            store.add_lines("x.log", NewLines(len(rewritten), rewritten, b"4"), recorded)
+    with pytest.raises(ObjectChanged):
+        store.read_into("x.log", 0, memoryview(bytearray(3)), mixed)
+    store.add_lines("x.log", NewLines(3, b"123", b"4"), mixed)
+    assert read(store, "x.log") == b"1a23b4"
 
 
 def test_interrupted_append_leaves_a_whole_version(store, root):
