@@ -206,8 +206,14 @@ def test_both_versions_stay_in_a_covered_directory(node, name):
         (node.top / name).write_bytes(b"one, theirs")
         await node.write(name, b"one, ours")
         await node.drained()
-        assert (node.top / name).read_bytes() == b"one, ours"
-        assert [path.read_bytes() for path in node.top.glob(".*.conflict-*")] == [b"one, theirs"]
+        ours, theirs = b"one, ours", b"one, theirs"
+        if name == "train.log":  # both have only added to it, so it takes a rewrite
+            ours, theirs = b"two, ours", b"one, theirs, ours"
+            assert (node.top / name).read_bytes() == theirs
+            await node.write(name, ours)
+            await node.drained()
+        assert (node.top / name).read_bytes() == ours
+        assert [path.read_bytes() for path in node.top.glob(".*.conflict-*")] == [theirs]
 
     node.play(story)
 
