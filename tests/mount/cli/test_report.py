@@ -82,7 +82,7 @@ def test_json_has_the_exact_names(report):
         (["--since", "soon"], "", 2),
         (["--html", "/nonexistent/page.html"], "", 1),
         ([], "missing", 1),
-        ([], "..", 3),
+        ([], "../no-store", 3),
     ],
 )
 def test_bad_input_gets_one_line(report, options, run, status):
