@@ -43,7 +43,11 @@ def open_and_mount(name: str, target: str, *, read_only: bool = False, noexec: b
         return _mount_with_fusermount(name, target, read_only=read_only, noexec=noexec)
     fd = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
-        data = f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()},allow_other,{COMMON_OPTIONS}"
+        data = (
+            f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()},{COMMON_OPTIONS}"
+        )
+        # it admits only this user namespace, so it would shut out the user's tasks in other containers
+        data += "" if namespaces.has_one_user() else ",allow_other"
         flags = mounts.MS_NOSUID | mounts.MS_NODEV
         flags |= (MS_RDONLY if read_only else 0) | (MS_NOEXEC if noexec else 0)
         mounts.mount(source_of(name), target, mounts.FUSE_TYPE, flags, data)

@@ -64,6 +64,11 @@ def _only_id(kind: str) -> int | None:
     return int(words[1]) if words[2:] == ["1"] else None
 
 
+def has_one_user() -> bool:
+    """Returns whether this user namespace has only one user and one group."""
+    return None not in (_only_id("uid"), _only_id("gid"))
+
+
 def _check(result: int) -> None:
     if result:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -189,7 +189,7 @@ def test_lightning_with_six_tasks_resumes_beside_an_evaluation(slurm, store):
     allow("end")
     assert evaluation.wait_for_end() == "COMPLETED"
     assert evaluation.lines("evaluated") == ["evaluated [3.0]", "evaluated [5.0]"]
-    assert Path(on_login_node("latest").strip()).name in ("last.ckpt", "step=5.ckpt")
+    assert on_login_node("latest").startswith(f"{run}/step=5.ckpt ")
 
 
 if __name__ == "__main__":
