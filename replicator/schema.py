@@ -13,6 +13,7 @@
     _owner                    ID under which the cluster of a job owns the store; without it, that of the cluster
     _rules                    rules that all nodes apply, as JSON (mount.config.cluster_rules)
     _imported                 whether the objects that existed before the cluster are in the namespace
+    _unlisted                 instead of that: they are imported when used (replicator.uploads.directory_import)
     _summary                  files of the whole cluster without enough replicas (replicator.replication.report)
     _era                      HistoryRecord: changes when lost data is restored (replicator.metadata.restoring)
     _witness/<node>           shows a node that etcd has lost data (replicator.metadata.offline.witness)
@@ -188,6 +189,7 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
 
 
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
+UNLISTED_KEY = b"_unlisted"
 WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
 RULES_KEY, OWNER_ID_KEY = b"_rules", b"_owner"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"

@@ -84,19 +84,23 @@ class FileTree:
         return [self._node_ids.ino(node) for (node,) in self._index.db.execute(query, (at_ns,))]
 
     async def _walk(self, key: str) -> Attr | None:
-        """Looks up a path. The elected node of a cluster knows all names; a single mount may ask its store."""
+        """Looks up a path. The elected node of a cluster knows all names, except those that only the store has."""
         attr = self._paths.find(key) if key else self._index.attr(ROOT_INO)
-        if self._vfs.shared is not None or (attr is not None and not attr.is_provisional):
+        if attr is not None and not attr.is_provisional:
             return attr
         parent = await self._walk(directory_of(key))
         if parent is None or not stat.S_ISDIR(parent.mode):
             return None
+        if self._vfs.shared is not None and not self._vfs.shared.is_unlisted(parent.ino):
+            return self._paths.find(key)
         return await self._vfs.catalog.lookup(parent.ino, _last_name(key))
 
     async def entries(self, directory: str) -> list[SavedFile]:
         attr, catalog = await self._walk(directory), self._vfs.catalog
         found: list[SavedFile] = []
         cookie = 0
+        if attr is not None and self._vfs.shared is not None:
+            await self._vfs.shared.import_entries(attr.ino)
         while attr is not None and stat.S_ISDIR(attr.mode):
             if catalog.is_shared:
                 rows = catalog.scan(attr.ino, cookie, PAGE_ENTRIES)

@@ -20,6 +20,7 @@ The kernel locks the directory during most operations. Calls from the control so
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import stat
@@ -36,8 +37,10 @@ from fs.metadata.bucket_state import BucketState
 from fs.metadata.catalog import Inserted, LocalCatalog, Place
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.storage.base import ObjectInfo, ObjectStore, as_directory
+from fs.storage.base import ObjectInfo, ObjectStore, StoreError, as_directory
 from fs.storage.single_flight import RetryingClient
+from fs.storage.store_size import SMALL_NAMES
+from fs.threads import run_in_thread
 from fs.types import RENAME_EXCHANGE, ROOT_INO, Attr, DirEntry, Op
 
 log = logging.getLogger("ckptfs.discovery")
@@ -116,6 +119,14 @@ class BucketCatalog:
 
     async def list_root(self) -> None:
         """Lists the root directory, so that the first user does not have to wait."""
+        if (directory := as_directory(self._store)) is not None and directory.is_covered:
+            with contextlib.suppress(StoreError):
+                read = directory.readable_keys_in
+                if (
+                    len(await run_in_thread(read, "", SMALL_NAMES + 1, abandon_on_cancel=True))
+                    > SMALL_NAMES
+                ):
+                    return  # the job may never need that
         while self._state.is_listing_pending(ROOT_INO):
             try:
                 await self._listing.list_directories([ROOT_INO])

@@ -166,6 +166,18 @@ class SharedCatalog(Catalog, Protocol):
         """Checks a directory that is being opened, like `open_file`. *request*: the kernel's number."""
         ...
 
+    def is_unlisted(self, ino: int) -> bool:
+        """Returns whether the store may have names in a directory that no node has imported."""
+        ...
+
+    async def import_entries(self, ino: int) -> None:
+        """Imports these names."""
+        ...
+
+    async def read_names(self, ino: int) -> None:
+        """Like `listed`, but imports nothing."""
+        ...
+
     async def refresh(self, ino: int) -> None:
         """Reads the attributes of an inode again if they may be outdated."""
         ...

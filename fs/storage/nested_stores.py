@@ -9,7 +9,8 @@ import time
 from collections import deque
 from typing import NamedTuple
 
-from fs.storage.base import HIDDEN, OWNER_KEY, ObjectStore, StoreRefused
+from fs.storage.base import HIDDEN, OWNER_KEY, ObjectStore, StoreRefused, as_directory
+from fs.storage.store_size import topmost_keys
 
 MAX_LISTINGS = 200
 SEARCH_S = 1.0
@@ -25,6 +26,10 @@ class NestedPrefixes(NamedTuple):
 def find_nested(store: ObjectStore) -> NestedPrefixes:
     """Searches a store, the upper directories first. Blocks. Raises StoreError."""
     prefixes: set[str] = set()
+    if (directory := as_directory(store)) is not None and directory.is_covered:
+        topmost, is_complete = topmost_keys(directory)  # each start of a job waits for this
+        hidden = (key for key in topmost if key.endswith(f"/{HIDDEN}/"))
+        return NestedPrefixes({key.removesuffix(f"{HIDDEN}/") for key in hidden}, is_complete)
     if not store.limits.cheap_heads:
         page = store.list("", deep=True)
         keys = (listed.key for listed in page.objects)

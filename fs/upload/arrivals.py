@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import stat
+import time
 from typing import NamedTuple, Protocol
 
 import trio
@@ -25,7 +26,7 @@ from fs.metadata.bucket_entries import (
     read_object,
 )
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, as_directory
+from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, ObjectStore, as_directory
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
@@ -44,6 +45,18 @@ class Arrival(NamedTuple):
         """Returns its row in the table of objects."""
         row = StoredObject.of_version(self.info.key, self.attr._replace(ino=ino, version=version))
         return row._replace(etag=self.info.etag, at_ns=self.info.modified_ns)
+
+
+def read_arrival(store: ObjectStore, key: str, root: Attr) -> Arrival | None:
+    """Reads an object, which by default has the owner of *root*. None: it is missing. Blocks. Raises StoreError."""
+    try:
+        info, target = read_object(store, key)
+    except ObjectMissing:
+        if not (key.endswith("/") and store.list(key, deep=True).objects):
+            return None
+        info, target = ObjectInfo(*listed_directory(key)[:3], time.time_ns(), {}), None
+    listed = attr_from_listing(listed_object(key, info), (root.uid, root.gid), 0)
+    return Arrival(info, attr_from_metadata(listed, info, target), target)
 
 
 class MountNames(Protocol):
@@ -101,7 +114,7 @@ class Arrivals:
 
     async def unknown_at(self, path: str) -> list[str]:
         """Returns the keys at and below a path that the store has, and that have neither a name nor a record."""
-        keys = await run_in_thread(self._keys_at, path, abandon_on_cancel=True)
+        keys = await run_in_thread(self._keys_at, path, self._root(), abandon_on_cancel=True)
         find = self._transfer.paths.find
         return [key async for key in in_slices(keys) if not (self._objects.get(key) or find(key))]
 
@@ -118,25 +131,21 @@ class Arrivals:
                 sizes.append(attr.size)
         return sizes
 
-    def _keys_at(self, path: str) -> list[str]:
+    def _keys_at(self, path: str, root: Attr) -> list[str]:
         store = self._transfer.store
         page = store.list(path + "/", deep=True)
         keys = [listed.key for listed in page.objects]
         while page.next_token is not None:
             page = store.list(path + "/", deep=True, token=page.next_token)
             keys += [listed.key for listed in page.objects]
-        if not keys and self._read(path) is not None:
+        if not keys and read_arrival(store, path, root) is not None:
             keys = [path]
         return [key for key in keys if path_of_key(key) and HIDDEN not in key.split("/")]
 
-    def _read(self, key: str) -> tuple[ObjectInfo, bytes | None] | None:
-        store = self._transfer.store
-        try:
-            return read_object(store, key)
-        except ObjectMissing:
-            if key.endswith("/") and store.list(key, deep=True).objects:
-                return ObjectInfo(*listed_directory(key)[:3], self._transfer.now_ns(), {}), None
-            return None
+    def _root(self) -> Attr:
+        root = self._transfer.index.attr(ROOT_INO)
+        assert root is not None
+        return root
 
     async def follow(self, key: str, row: StoredObject | None, *, is_needed: bool = False) -> bool:
         """Makes a name match its object. *row*: its record, if it has one. Returns False if that has to wait.
@@ -149,16 +158,12 @@ class Arrivals:
             return False
         claim = publisher.claimed[key] = trio.Event()
         try:
-            answer = await run_in_thread(self._read, key, abandon_on_cancel=True)
+            store, root = self._transfer.store, self._root()
+            new = await run_in_thread(read_arrival, store, key, root, abandon_on_cancel=True)
             await publisher.differences.update()
-            directory, root = self._directory_of(key), self._transfer.index.attr(ROOT_INO)
-            if directory is None or root is None or not self._is_at_rest(key, row):
+            directory = self._directory_of(key)
+            if directory is None or not self._is_at_rest(key, row):
                 return False
-            new = None
-            if answer is not None:
-                info, target = answer
-                listed = attr_from_listing(listed_object(key, info), (root.uid, root.gid), 0)
-                new = Arrival(info, attr_from_metadata(listed, info, target), target)
             if row is not None:
                 if not is_needed and (
                     self.is_kept(row) or self._transfer.open_files.is_open(row.ino)

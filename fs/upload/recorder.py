@@ -13,8 +13,10 @@ from fs.cache.open_files import OpenFiles
 from fs.keeper.book import SeriesBook
 from fs.metadata.catalog import ChangeRecorder, Place
 from fs.metadata.database import Index
+from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import forget_untracked_mount
+from fs.storage.checksums import Digests
 from fs.types import ROOT_INO, Attr
 from fs.upload.differences import Differences, is_stored
 from fs.upload.publisher import Publisher
@@ -37,6 +39,8 @@ class ChangeNotices(ChangeRecorder):
         self._now_ns = now_ns
         self._publisher = publisher
         self._is_paused = False
+        # by inode: objects whose names are about to be imported
+        self.imports: dict[int, tuple[StoredObject, Digests | None]] = {}
 
     def pause(self) -> None:
         """Keeps only the paths current from now on, because another node publishes."""
@@ -73,7 +77,27 @@ class ChangeNotices(ChangeRecorder):
         if (before := self._index.attr(attr.ino)) is not None:
             self.note_attributes(before, attr)
 
+    def record_import(self, ino: int) -> StoredObject | None:
+        """Moves the object of an inode from `imports` to the table of objects, and returns it."""
+        if ino not in self.imports or self._publisher is None:
+            return None
+        (row, digests), objects = self.imports.pop(ino), self._publisher.transfer.objects
+        objects.put(row)
+        if digests is not None:
+            objects.set_digests(ino, row.version, digests)
+        if not self._is_paused:
+            self._publisher.differences.recheck(ino)
+            self._publisher.wake()
+        return row
+
     def note_name(self, attr: Attr) -> None:
+        row = self.record_import(attr.ino)
+        if (
+            row
+            and row.has_contents_of(attr)
+            and self._paths.keys(attr.ino) == [row.key.rstrip("/")]
+        ):
+            return  # no job has changed it, so the keeper must not take it for a save
         if stat.S_ISDIR(attr.mode):
             self._paths.invalidate()
         self.note(attr, moved=True)

@@ -10,14 +10,19 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
+import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
+from fs.errors import FsError
 from fs.keeper.keeper import Keeper
 from fs.metadata.database import Index
-from fs.storage.object_metadata import name_of_part
+from fs.storage.object_metadata import key_part, name_of_part
+from fs.types import InodeNumber
 from mount.node.forwarding import CHECK_OWNERS, Forwarder
 from mount.node.job import Job, outcome_of
 from mount.node.paths import key_of
@@ -26,13 +31,22 @@ from mount.protocol.answers import Answer
 from mount.protocol.commands import COMMANDS, FORWARDED, Role
 from mount.protocol.errors import CommandError, NoElectedNode
 from mount.protocol.permissions import MOUNT_OWNER, Caller, caller, hide_names
-from mount.protocol.requests import AnswerT, LookRequest, RecoveredRequest, Request, UploadsRequest
+from mount.protocol.requests import (
+    AnswerT,
+    ImportRequest,
+    LookRequest,
+    RecoveredRequest,
+    Request,
+    UploadsRequest,
+)
 from replicator.etcd import EtcdError
 from replicator.schema import NodeRecord
 from replicator.transport.messages import RunCommand
 
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember
+
+log = logging.getLogger("ckptfs.cluster")
 
 FIRST_POLL_S, POLL_S = 0.01, 0.1
 ELECTION_S = 5.0  # commands wait this long for a publishing node, for example in a new cluster
@@ -129,6 +143,23 @@ class Coordinator:
             return await self.ask(request, user=MOUNT_OWNER) is not None
         except CommandError:
             return False
+
+    async def import_names(
+        self, directory: InodeNumber, name: bytes, *, is_deep: bool, timeout_s: float
+    ) -> None:
+        """Implements replicator.metadata.unlisted.ImportNames. Gives up after *timeout_s* without progress."""
+        request = ImportRequest(directory, key_part(name), is_deep)
+        problem = "the store, etcd or the elected node does not answer"
+        with trio.move_on_after(timeout_s) as waiting:
+            try:
+                while answer := await self.ask(request, math.inf, user=MOUNT_OWNER):
+                    if not answer.timed_out:
+                        return
+                    waiting.deadline = trio.current_time() + timeout_s
+            except CommandError as error:
+                problem = str(error)
+        log.warning("cannot read a directory of the store, so a call gets EIO: %s", problem)
+        raise FsError(errno.EIO, problem)
 
     async def ask_for_uploads(self) -> dict[str, Any]:
         """Returns the uploads of all nodes if another node publishes and answers. Updates `problem`."""

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from replicator.membership import LocalNode
     from replicator.metadata.inode_writer import HolderChooser
     from replicator.metadata.offline.etcd_access import PeerListings
+    from replicator.metadata.unlisted import ImportNames
     from replicator.replication.locations import ReplicaLocations
     from replicator.replication.open_versions import OpenVersions
     from replicator.transport.messages import RunCommand
@@ -68,6 +69,8 @@ class Cycles:
         self.answer_peer: Forward[Callable[[RunCommand], Awaitable[bytes | None]]] = Forward()
         # The coordinator uses the cluster. Lost files ask it whether the keeper has recovered their directory.
         self.is_recovered: Forward[Callable[[str], Awaitable[bool]]] = Forward()
+        # The coordinator uses the cluster. The namespace asks it for names that only a directory store has.
+        self.import_names: Forward[ImportNames] = Forward()
 
     def require_closed(self) -> None:
         """Raises RuntimeError if a part has a stand-in for one that was never built."""
@@ -112,5 +115,5 @@ class _Proxy:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._forward.require(name), name)
 
-    def __call__(self, *args: Any) -> Any:
-        return self._forward.require("__call__")(*args)
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        return self._forward.require("__call__")(*args, **options)

@@ -125,9 +125,10 @@ class Node:
         names = self.require_cluster().names
         assert names.leader is not None
         etcd, catch_up = names.metadata.etcd, names.metadata.catch_up
-        writers = self.keeping.writers
+        writers, is_unlisted = self.keeping.writers, names.metadata.catalog.is_unlisted
         return Arrivals(
-            publisher, ClusterArrivals(etcd, names.leader, publisher, catch_up, writers)
+            publisher,
+            ClusterArrivals(etcd, names.leader, publisher, catch_up, writers, is_unlisted),
         )
 
     def _build_bucket(self, cycles: Cycles) -> BucketCatalog | FollowingCatalog | None:

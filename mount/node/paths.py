@@ -74,8 +74,10 @@ async def files_below(
     while waiting:
         directory, ino = waiting.pop()
         require_read(vfs.getattr(ino), directory)
-        if list_store or vfs.shared is not None:
+        if list_store:
             await catalog.listed(ino)
+        elif vfs.shared is not None:
+            await vfs.shared.read_names(ino)
         cookie = 0
         while rows := catalog.scan(ino, cookie, PAGE_ENTRIES):
             await trio.lowlevel.checkpoint()

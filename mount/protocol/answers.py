@@ -425,6 +425,12 @@ class StatesAnswer(Answer):
     states: dict[InodeNumber, tuple[str, int]] = {}
 
 
+class ImportAnswer(Answer):
+    """*timed_out*: only a part of the names is imported; ask again."""
+
+    timed_out: bool = False
+
+
 class FsyncAnswer(Answer):
     """*timed_out*: the file is not durable yet; ask again."""
 

@@ -228,6 +228,14 @@ class LookRequest(PathRequest[answers.LookAnswer], tag="look"):
     """Asks the keeper whether a job finds a whole save in a directory."""
 
 
+class ImportRequest(Request[answers.ImportAnswer], tag="import"):
+    """Asks the publisher for a *name* in an unlisted directory, or with "" for all. *is_deep*: at any depth."""
+
+    directory: InodeNumber
+    name: str = ""
+    is_deep: bool = False
+
+
 class FollowRequest(Request[answers.Answer], tag="follow"):
     """Asks the publisher to take over another program's change of an object, which a process is waiting for."""
 

@@ -31,6 +31,7 @@ from replicator.metadata.records import (
     inbox_key,
     is_head,
     name_key,
+    names_head,
     place_of,
     where_key,
 )
@@ -184,7 +185,20 @@ class RecordCache:
         row = self._db.execute(query, (directory,)).fetchone()
         return None if row is None else ((row[0], row[1]), decode(b"name/", row[2]))
 
+    def is_unlisted(self, directory: InodeNumber) -> bool:
+        """Returns whether the store may have names in a directory that etcd lacks."""
+        remembered = self.remembered(directory)
+        return remembered is not None and remembered[1].is_unlisted
+
+    def marked_in(self, directory: InodeNumber) -> list[InodeNumber]:
+        """Returns the subdirectories below which the store may have names that etcd lacks."""
+        query = "SELECT key,r.value FROM record r CROSS JOIN directory USING(ino) WHERE key>=? AND key<?"
+        rows = self._db.execute(query, below(names_head(directory)))
+        return [record.ino for record in (decode(*row) for row in rows) if record.has_unlisted]
+
     def remember(self, place: Place, directory: Record) -> None:
+        if not directory.is_unlisted and self.is_unlisted(directory.ino):
+            self.forget_listing(directory.ino)  # it may be from before the import
         row = (directory.ino, *place, encode(directory))
         self._db.execute("INSERT OR REPLACE INTO directory VALUES(?,?,?,?)", row)
 

@@ -130,12 +130,14 @@ class Namespace:
 
     def move(self, view: View, record: Record, source: Place, place: Place, now_ns: int) -> None:
         """Replaces one name by another."""
+        if record.has_unlisted:  # the kernel looks up the path again, and the catalog imports it
+            raise FsError(errno.ESTALE, "the store may have further files in the directory")
         names = self.names(view, source, record)
         after = [place if each == source else each for each in names]
         self.write(view, replace(record, ctime_ns=now_ns), names, after, now_ns)
 
     def drop(self, view: View, place: Place, record: Record, now_ns: int) -> None:
-        if record.is_dir and not view.is_empty(record.ino):
+        if record.is_unlisted or (record.is_dir and not view.is_empty(record.ino)):
             raise FsError(errno.ENOTEMPTY)
         names = self.names(view, place, record)
         left = [each for each in names if each != place]
@@ -164,7 +166,7 @@ class Namespace:
         remembered = self.remembered(directory)
         if remembered is None:
             raise not_found("the directory has been removed")
-        place, record = remembered
+        place, record = remembered[0], replace(remembered[1], target=None)
         self.restore_directory(view, place[0], now_ns)
         self.write(view, record, [], [self.free_place(view, place, directory)], now_ns)
 

@@ -17,7 +17,7 @@ from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
 from fs.metadata.catalog import Place as LocalPlace
-from fs.types import Attr, InodeNumber, Op
+from fs.types import RENAME_EXCHANGE, Attr, DirEntry, InodeNumber, Op
 from replicator.metadata.changes import Namespace
 from replicator.metadata.inode_writer import HolderChooser, InodeWriter, record_of
 from replicator.metadata.inodes import Inodes
@@ -30,6 +30,7 @@ from replicator.metadata.records import (
 )
 from replicator.metadata.scans import Scans
 from replicator.metadata.transactions import NO_OP, Transactions
+from replicator.metadata.unlisted import ImportNames, UnlistedDirectories
 from replicator.metadata.versions import next_version
 
 Change = TypeVar("Change", bound=Callable[..., Awaitable[Any]])
@@ -71,6 +72,7 @@ class ClusterCatalog:
         read_timeout_s: float,
         cache_s: float,
         has_lapsed: Callable[[float], bool],
+        import_names: ImportNames,
         peers: PeerListings | None = None,
     ) -> None:
         self._transactions = transactions
@@ -87,9 +89,10 @@ class ClusterCatalog:
         self.change, self.go_offline = access.change, access.go_offline
 
         self.reader = reader = NameReader(access, transactions, inodes, calls, cache_s)
-        self.listed, self.entries, self.scan = reader.listed, reader.entries, reader.scan
-        self._scans = scans = Scans(access, reader, inodes, calls)
-        self.open_directory, self.refresh = scans.open_directory, reader.refresh
+        self.read_names, self.scan, self.refresh = reader.listed, reader.scan, reader.refresh
+        self._scans = Scans(access, reader, inodes, calls)
+        self.open_directory = self._scans.open_directory
+        self._unlisted = UnlistedDirectories(access, inodes.cache, import_names)
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
         self.refresh_listing, self.valid_s = reader.refresh_listing, reader.valid_s
@@ -117,10 +120,31 @@ class ClusterCatalog:
         self.reader.expire()
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
+        was_unlisted = self.is_unlisted(parent)  # its import may end during the lookup
         found, is_early = await self._scans.look_up(parent, name, request)
+        if found is None and (was_unlisted or self.is_unlisted(parent)):
+            await self._unlisted.import_name(self._inodes.ino(parent), name)
+            found = await self.reader.look_up(parent, name, request)
         if found is not None and not is_early:
             self._listed.note_lookup(found.ino)
         return found
+
+    def is_unlisted(self, ino: int) -> bool:
+        return self._cache.is_unlisted(self._inodes.ino(ino))
+
+    async def import_entries(self, ino: int) -> None:
+        await self._unlisted.import_entries(self._inodes.ino(ino))
+
+    async def import_tree(self, ino: int) -> None:
+        await self._unlisted.import_tree(self._inodes.ino(ino))
+
+    async def listed(self, ino: int, after_cookie: int = 0, limit: int | None = None) -> None:
+        await self.import_entries(ino)
+        await self.reader.listed(ino, after_cookie, limit)
+
+    async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
+        await self.import_entries(parent)
+        return await self.reader.entries(parent, after_cookie, limit)
 
     # requests that an earlier worker may have executed
 
@@ -171,7 +195,15 @@ class ClusterCatalog:
     async def prepare_rename(
         self, source: LocalPlace, destination: LocalPlace, flags: int, op: Op
     ) -> None:
-        """Does nothing: the transaction reads the keys that it depends on."""
+        """Imports all names that move, because the publisher moves only the objects that it knows."""
+        if self._index.child(*source) is None and self.is_unlisted(source[0]):
+            await self.lookup(*source)
+        await self._import_at(source, is_deep=True)
+        await self._import_at(destination, is_deep=bool(flags & RENAME_EXCHANGE))
+
+    async def _import_at(self, place: LocalPlace, *, is_deep: bool) -> None:
+        if (attr := self._index.child(*place)) is not None and stat.S_ISDIR(attr.mode):
+            await (self.import_tree if is_deep else self.import_entries)(attr.ino)
 
     def _hidden(self, place: Place) -> Attr | None:
         """Returns the file at a place if only this node knows it."""
@@ -264,6 +296,7 @@ class ClusterCatalog:
         if (done := await self._executed(op)) is not None:
             return self._attr(done)
         place = self.reader.directory_to_change(parent), name
+        await self._import_at((parent, name), is_deep=False)
         self._require_no_hidden(place)
         return await self._remove(place, now_ns, op, is_dir=True)
 

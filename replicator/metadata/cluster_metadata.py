@@ -35,6 +35,7 @@ from replicator.metadata.offline.witness import read_note
 from replicator.metadata.records import ROOT_PLACE, Found, decode, name_key
 from replicator.metadata.transactions import Transactions
 from replicator.metadata.trimming import Trimmer
+from replicator.metadata.unlisted import ImportNames
 from replicator.schema import BadRecord
 
 log = logging.getLogger("ckptfs.cluster")
@@ -92,6 +93,7 @@ class ClusterMetadata:
         calls: PendingCalls | None = None,
         *,
         fresh: bool,
+        import_names: ImportNames,
         read_timeout_s: float = 60.0,
         cache_s: float = CACHE_S,
         peers: PeerListings | None = None,
@@ -114,7 +116,7 @@ class ClusterMetadata:
         self.catalog = ClusterCatalog(
             self.transactions, self.namespace, inodes, local, holders,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
-            peers=peers, has_lapsed=has_lapsed,
+            peers=peers, has_lapsed=has_lapsed, import_names=import_names,
         )  # fmt: skip
         self._listings = self.catalog.access.listings
         self.trimmer = Trimmer(inodes, self._listings, self.transactions, self)

@@ -192,6 +192,7 @@ class NameReader:
             keys.append(names_head(directory))
         for ino in described:
             keys += time_key(ino), sub_key(ino)
+        was_unlisted = lists and self._cache.is_unlisted(directory)
         found = await self._transactions.read(keys, lists=lists)
         await self._access.listings.learn(found)
         for each, ino in path:
@@ -200,7 +201,7 @@ class NameReader:
                 self._read_s.clear()
                 return False
         self._note_time(self._read_s, described, now_s)
-        if lists:
+        if lists and not was_unlisted:  # else an import adds names, which a listing must show
             self._note_time(self._listed_s, [directory], now_s)
         head = names_head(directory)
         for start in range(0, len(found), LEARNED_AT_ONCE):

@@ -46,6 +46,9 @@ FALLBACK_MARK = b"fallback"
 _FALLBACK_MARK = re.compile(rb"(?:log )?fallback (\d{1,20}) (\d{1,20})")
 # only in the inbox: a rename has given the name of this deleted file to another inode
 _SUCCESSOR_MARK = re.compile(rb"successor (\d{1,20}) (\d{1,20}) (.+)", re.DOTALL)
+# `Record.target` of a directory that is imported when it is used (replicator.uploads.directory_import)
+UNLISTED_MARK = b"unlisted"  # the store may have further names in it
+LISTED_MARK = b"listed"  # etcd has its names, but a directory below it may be unlisted
 replace = msgspec.structs.replace
 
 
@@ -56,7 +59,7 @@ class Record(
 
     *version*: of the contents (replicator.metadata.versions). *writer*: the arena in which they were written;
     0 after it has moved them away. *holders*: the arenas that store the bytes or are to store them. *target*: of a
-    symlink, or the mark of a regular file. *rdev*: of a device, or the `origin` of a regular file.
+    symlink, or the mark of a file or directory. *rdev*: of a device, or the `origin` of a regular file.
     """
 
     ino: InodeNumber
@@ -77,6 +80,15 @@ class Record(
     @property
     def is_dir(self) -> bool:
         return stat.S_ISDIR(self.mode)
+
+    @property
+    def is_unlisted(self) -> bool:
+        return self.is_dir and self.target == UNLISTED_MARK
+
+    @property
+    def has_unlisted(self) -> bool:
+        """Whether the store may have names at any depth below it that etcd lacks."""
+        return self.is_dir and self.target in (UNLISTED_MARK, LISTED_MARK)
 
     @property
     def is_file(self) -> bool:

@@ -2,7 +2,7 @@
 
 Invariants:
 - The import runs once, before any node serves files. So no directory is ever half filled, and deleted files do not
-  come back.
+  come back. The large directory of a job is only marked, for replicator.uploads.directory_import.
 - It can be interrupted and repeated, by any node or by several at once. Names that exist are left alone.
 - A key that cannot be a path (fs.metadata.bucket_entries) is logged, and stays in the bucket.
 - Failed requests are retried. An object whose metadata the store refuses is imported for the mount's owner only.
@@ -48,12 +48,13 @@ from fs.storage.object_metadata import (
     parse_metadata,
 )
 from fs.storage.retry import Backoff
+from fs.storage.store_size import is_large_directory
 from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_NUMBER, Attr, InodeNumber
-from replicator.etcd import Etcd, Kv, Txn
+from replicator.etcd import Etcd, Kv, Txn, Unavailable, below
 from replicator.metadata import records
 from replicator.replication.store_records import encode_object
-from replicator.schema import IMPORTED_KEY
+from replicator.schema import IMPORTED_KEY, UNLISTED_KEY
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -112,16 +113,30 @@ class Importer:
         self._owner = os.getuid(), os.getgid()
         self.imported = 0
 
-    async def run(self) -> None:
+    async def run(self, *, is_job: bool = False) -> None:
         """Imports the bucket, unless that was done before. Raises EtcdError, StoreError."""
-        kv, _ = await self._etcd.get(IMPORTED_KEY)
-        if kv.value is None:
-            await run_in_thread(finish_intents, self._store, self._on_progress)
-            await self._import("")
-            await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
-            if self.imported:
-                message = "imported %d files and directories from %s"
-                log.info(message, self.imported, self._store.describe())
+        if await has_store_names(self._etcd):
+            return
+        await run_in_thread(finish_intents, self._store, self._on_progress)
+        is_large = is_job and await self._ask(functools.partial(is_large_directory, self._store))
+        if is_large and await self._mark_root():
+            return
+        await self._import("")
+        await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
+        if self.imported:
+            message = "imported %d files and directories from %s"
+            log.info(message, self.imported, self._store.describe())
+
+    async def _mark_root(self) -> bool:
+        """Leaves all names to their first use. Returns False if an import has begun, and must be finished."""
+        key = records.name_key(records.ROOT_PLACE)
+        if (root := (await self._etcd.get(key))[0].value) is None:
+            raise Unavailable("etcd has no root directory")
+        marked = records.replace(records.decode(key, root), target=records.UNLISTED_MARK)
+        txn = Txn().require_value(key, root).require_absent(UNLISTED_KEY)
+        txn.require_absent(*below(records.names_head(ROOT_NUMBER)))
+        await self._etcd.txn(txn.put(key, records.encode(marked)).put(UNLISTED_KEY, b"done"))
+        return await has_store_names(self._etcd)
 
     async def restore(self, key: str) -> None:
         """Recreates a deleted file or directory whose objects the store still has.
@@ -276,6 +291,14 @@ class Importer:
             txn.put(key, value)
             if old := self._old_records.get(records.object_of(key)[1]):
                 txn.delete(old)
+
+
+async def has_store_names(etcd: Etcd) -> bool:
+    """Returns whether a cluster shows the files that its store had before it. Raises EtcdError."""
+    for key in (IMPORTED_KEY, UNLISTED_KEY):
+        if (await etcd.get(key))[0].value is not None:
+            return True
+    return False
 
 
 def put_name(txn: Txn, place: records.Place, attr: Attr, target: bytes | None) -> None:

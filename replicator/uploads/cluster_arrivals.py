@@ -38,7 +38,9 @@ class ClusterArrivals:
         publisher: Publisher,
         catch_up: Callable[[], Awaitable[None]],
         writers: Callable[[], Awaitable[list[OpenWriter]]],
+        is_unlisted: Callable[[int], bool],
     ) -> None:
+        self.is_unlisted = is_unlisted
         self._writers = writers
         self._etcd = etcd
         self._leader = leader
@@ -48,9 +50,11 @@ class ClusterArrivals:
         self._catch_up = catch_up
 
     def denies(self, parent: int, name: bytes) -> bool:
-        return True
+        return not self.is_unlisted(parent)
 
     async def add(self, parent: int, name: bytes, new: Arrival) -> bool:
+        if self.is_unlisted(parent):
+            return False  # a lookup imports it, and marks it if it is a directory
         index, place = self._index, self._index.place(parent, name)
         digests = parse_metadata(new.info.meta, new.info.size).digests
         index.reserve(1)

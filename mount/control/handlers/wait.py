@@ -188,5 +188,5 @@ async def _inodes_below(node: Node, attr: Attr) -> list[int]:
     if not stat.S_ISDIR(attr.mode):
         return [attr.ino] if stat.S_ISREG(attr.mode) else []
     skipped = (ASIDE.encode() + b"/",) if attr.ino == ROOT_INO else ()
-    files = files_below(node.vfs, b"", attr, list_store=True)
+    files = files_below(node.vfs, b"", attr, list_store=node.cluster is None)
     return [found.ino async for path, found in files if not path.startswith(skipped)]

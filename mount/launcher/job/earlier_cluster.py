@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from fs.checkpoints.records import SeriesRecord, may_hold_weights, unpack
+from fs.checkpoints.writes import role_in_job
 from fs.errors import CkptfsError
 from fs.keeper.keeper import FOLLOWED, NOTES
 from fs.metadata.bucket_entries import NO_ETAG, path_of_key
@@ -73,6 +74,7 @@ class _EtcdTree:
 
     def __init__(self) -> None:
         self.files: dict[str, Record] = {}
+        self.unlisted: set[str] = set()  # directories in which the store may have further names
         self.places: dict[str, Place] = {}
         self.names: dict[InodeNumber, list[Place]] = {}
         self.objects: dict[str, StoredObjectRecord] = {}
@@ -85,6 +87,8 @@ class _EtcdTree:
         for kv in (await etcd.get_range(*below(b"name/")))[0]:
             parent, name = records.place_of(kv.key)
             entries.setdefault(parent, {})[name] = records.decode(kv.key, kv.value or b"")
+        if any(root.is_unlisted for root in entries.get(records.ROOT_PLACE[0], {}).values()):
+            tree.unlisted.add("")
         waiting = [("", ROOT_NUMBER)]
         while waiting:
             prefix, parent = waiting.pop()
@@ -94,6 +98,8 @@ class _EtcdTree:
                 tree.names.setdefault(record.ino, []).append((parent, name))
                 if record.is_dir:
                     waiting.append((key, record.ino))
+                if record.is_unlisted:
+                    tree.unlisted.add(key)
         kvs, _ = await etcd.get_range(*below(b"object/"))
         for kv in sorted(kvs, key=lambda kv: kv.revision):
             _, key = records.object_of(kv.key)
@@ -141,7 +147,13 @@ class _ClusterComparison:
             StoredObject(key, int(row.ino), row.version, row.size, row.etag, row.at_ns, row.mode, mtime_ns=row.mtime_ns)
             for key, row in tree.objects.items()
         ]  # fmt: skip
-        self._survey = StoreSurvey(store, rows, (*unsure, *tree.files))
+        # for each directory with a pending save: the time of its first change
+        self._saved_ns: dict[str, int] = {}
+        for key, file in sorted(tree.files.items(), key=lambda item: item[1].ctime_ns):
+            if self._is_pending(key) and (file.is_dir or may_hold_weights(key, file.size)):
+                self._saved_ns.setdefault(parent_of(key), file.ctime_ns)
+        unused = tree.unlisted - self._saved_ns.keys()
+        self._survey = StoreSurvey(store, rows, (*unsure, *tree.files), unused)
 
     def decide(self, series: Collection[SeriesRecord], command: Sequence[str] = ()) -> StoreVerdict:
         tree, survey = self._tree, self._survey
@@ -170,12 +182,17 @@ class _ClusterComparison:
 
     def _added(self) -> Iterator[OutsideChange]:
         tree, survey = self._tree, self._survey
+        roles = {role_in_job(key.removesuffix("/")) for key in tree.files if self._is_pending(key)}
         for key in filter(path_of_key, survey.new_keys()):
             if self._is_own_change(key):
                 continue
             if (parent := parent_of(key)) and parent not in tree.files:
                 yield OutsideChange(parent)  # the job has deleted or renamed it
-            yield from survey.added(key)
+            if parent not in tree.unlisted or key in tree.files:
+                yield from survey.added(key)
+            elif parent in self._saved_ns and role_in_job(key.removesuffix("/")) in roles:
+                # etcd never had all names here, so only its time tells that step_9/ is new
+                yield from survey.added(key, self._saved_ns[parent])
         # step_16/ is pending, and a job without ckptfs has made it too
         for key in (
             (tree.files.keys() & survey.listed) - survey.rows.keys() - directories_of(self._unsure)

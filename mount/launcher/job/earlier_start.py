@@ -93,7 +93,15 @@ class _Comparison:
         self._objects = ObjectTable(index)
         self._paths = ObjectKeys(index)
         self._unsure = self._objects.unsure()
-        self._survey = StoreSurvey(store, self._objects.all(), self._unsure)
+        self._survey = StoreSurvey(store, self._objects.all(), self._unsure, self._unopened())
+
+    def _unopened(self) -> set[str]:
+        """Returns the unlisted directories in which the mount has used no name."""
+        query = (
+            "SELECT ino FROM unlisted u WHERE NOT EXISTS(SELECT 1 FROM dentry WHERE parent=u.ino)"
+        )
+        prefixes = (self._paths.prefix(ino) for (ino,) in self._index.db.execute(query).fetchall())
+        return {key for key in prefixes if key and not self._objects.has_entries(key)}
 
     def _has_digests(self, row: StoredObject) -> bool:
         return self._objects.digests(row.ino, row.version) is not None

@@ -36,6 +36,7 @@ from replicator.checkpoints.losses import KnownMembers
 from replicator.etcd import Endpoint, Etcd, EtcdError, Txn
 from replicator.joining import read_members
 from replicator.transport.tls import CA, CERTIFICATE, KEY
+from replicator.uploads.bucket_import import has_store_names
 
 GATE = b"@starting"  # in place of the elected node
 NOBODY = b""
@@ -103,7 +104,7 @@ class Revival:
             etcd = Etcd([endpoint], _PREFIX, certificates=private.tls, is_pinned=True)
             if await _first_revision(process, endpoint, etcd) < self._revision:
                 return "the etcd on these nodes lacks the last changes of the last start"
-            if (await etcd.get(schema.IMPORTED_KEY))[0].value is None:
+            if not await has_store_names(etcd):
                 return "the last start has ended before it had read the store"
             await self._end_nodes(etcd)
             self._verdict = await earlier_cluster.compare(etcd, self._store, self._command)

@@ -32,13 +32,14 @@ from fs.storage.base import (
 )
 from fs.storage.directory.attributes import is_plain
 from fs.storage.directory.outside_changes import NAME_BYTES
-from fs.storage.directory.tree import last_name
+from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.object_metadata import is_symlink
 from fs.types import PROVISIONAL
 from fs.upload.proof import head_or_none, unless_touched
 
 T = TypeVar("T")
 THREADS = 16
+LOOKED_UP_KEYS = 16  # for more, a listing of their directory is cheaper
 COMPARED_BYTES = 1 << 20
 RETRIES, RETRY_S = 10, 1.0
 
@@ -133,11 +134,16 @@ def directories_of(keys: Iterable[str]) -> set[str]:
 class StoreSurvey:
     """The present state of the directories of *store* that have *rows* or *other_keys*. Raises StoreError.
 
+    *unlisted*: directories whose other names do not matter. Only these keys are looked up in them.
     `listed`: all their keys. `infos`: the metadata that were read.
     """
 
     def __init__(
-        self, store: ObjectStore, rows: Iterable[StoredObject], other_keys: Iterable[str]
+        self,
+        store: ObjectStore,
+        rows: Iterable[StoredObject],
+        other_keys: Iterable[str],
+        unlisted: Collection[str] = (),
     ) -> None:
         self._store = store
         self._directory = as_directory(store)
@@ -145,7 +151,12 @@ class StoreSurvey:
         self.rows = {row.key: row for row in rows if not row.key.startswith(HIDDEN + "/")}
         self.infos: dict[str, ObjectInfo | None] = {}
         self.listed: set[str] = set()
-        self._directories = directories_of(("", *self.rows, *other_keys))
+        known = {*self.rows, *other_keys}
+        self._directories = directories_of(("", *known))
+        self._known_in: dict[str, list[str]] = {prefix: [] for prefix in unlisted}
+        for key in (known | self._directories) - {""}:
+            if parent_of(key) in self._known_in:
+                self._known_in[parent_of(key)].append(key)
         with ThreadPoolExecutor(THREADS) as pool:
             # From the top down: NFS may answer ESTALE for a directory that another client has removed.
             level = {""}
@@ -158,6 +169,9 @@ class StoreSurvey:
     def _keys_in(self, prefix: str) -> Collection[str]:
         keys: list[str] = []
         if self._directory is not None:
+            if (known := self._known_in.get(prefix)) is not None and len(known) <= LOOKED_UP_KEYS:
+                with _unless_private():
+                    return list(filter(self._directory.status, known))
             with _unless_private():
                 keys += self._directory.keys_in(prefix)
             return keys

@@ -7,7 +7,10 @@ import os
 import threading
 from pathlib import Path
 
+from fs.checkpoints.names import recognise
 from fs.errors import CkptfsError
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.store_size import is_large_directory
 from mount.cli.calls import ask_worker, path_of
 from mount.cli.output import count_text, size_text
 from mount.cli.status import report_of
@@ -77,12 +80,16 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
 
     def search() -> None:
         with contextlib.suppress(CkptfsError, OSError):
-            paths = [f"{store}/{path}" for path in _newest_stored(run, began_ns)]
+            # a search would import data sets, and the runs of other jobs
+            is_large = settings.store_directory and is_large_directory(DirectoryStore(store))
+            newest = _last_kept(run) if is_large else _newest_stored(run, began_ns)
+            paths = [f"{store}/{path}" for path in newest]
             if settings.store_directory and not all(map(os.path.lexists, paths)):
                 return  # the user has just moved or deleted it
             if paths:
                 answers.append("; the last save of this job has ".join(paths))
-            elif is_uploaded:  # otherwise the store can have a checkpoint that the job has deleted
+            elif is_uploaded and not is_large:
+                # otherwise the store can have a checkpoint that the job has deleted
                 answers.append(f"none that ckptfs recognises as complete in {store}")
 
     # it reads files, which may be only in a store that does not answer
@@ -90,6 +97,16 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
     thread.start()
     thread.join(SEARCH_S)
     return f"newest stored checkpoint: {answers[-1]}"
+
+
+def _last_kept(run: RunDir) -> list[str]:
+    """Returns the last stored save of the series that this job has changed, if there is one."""
+    kept = ask_worker(run, CheckpointsRequest(b"", timeout_s=0, with_tiers=True)).kept
+    _, key = max(((one.stored.saved_ns, one.stored.key) for one in kept), default=(0, ""))
+    if not key:
+        return []
+    group = recognise(key)
+    return [path_of(key if group is None else group.entry)]
 
 
 def _newest_stored(run: RunDir, began_ns: int) -> list[str]:

@@ -203,7 +203,8 @@ async def require_same_store(etcd: Etcd, store: ObjectStore | None) -> None:
 async def _import_objects(resources: Resources, store: ObjectStore) -> None:
     etcd, index = _connect(resources.settings), resources.index
     try:
-        await Importer(etcd, store, partial(next_inos, index), resources.on_progress).run()
+        importer = Importer(etcd, store, partial(next_inos, index), resources.on_progress)
+        await importer.run(is_job=resources.is_job)
     except Unavailable:
         if index.is_empty(ROOT_INO):
             raise  # a previous member has already done this

@@ -85,6 +85,7 @@ class ClusterNames:
             resources.fault,
             calls=core.kernel.calls,
             fresh=resources.fresh,
+            import_names=cycles.import_names.stand_in(),
             read_timeout_s=settings.read_timeout_s,
             cache_s=settings.directory_cache_s,
             peers=cycles.peer_listings.stand_in(),

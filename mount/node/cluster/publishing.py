@@ -14,6 +14,7 @@ from functools import partial
 import trio
 
 from fs.metadata.object_table import StoredObject
+from fs.storage.base import as_directory
 from mount.node.cluster.joining import next_inos
 from mount.node.cluster.names import ClusterNames
 from mount.node.core import Core
@@ -22,6 +23,7 @@ from replicator.etcd import EtcdError, Kv
 from replicator.replication.locations import ReplicaLocations
 from replicator.uploads.begun_uploads import abort_leftovers
 from replicator.uploads.bucket_import import Importer
+from replicator.uploads.directory_import import DirectoryImport
 from replicator.uploads.leader import report_missing
 
 log = logging.getLogger("ckptfs.tier")
@@ -52,6 +54,11 @@ class ClusterPublishing:
         self._paths = core.paths
         self._kernel = core.kernel
         self._locations = locations
+        self.imports: DirectoryImport | None = None
+        if (store := as_directory(uploads.transfer.store)) is not None:
+            self.imports = DirectoryImport(
+                store, names.metadata, names.leader, uploads.publisher, uploads.notices
+            )
 
     def is_clean(self, ino: int) -> bool:
         # only the publishing node knows changes that wait for their upload

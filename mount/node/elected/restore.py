@@ -24,8 +24,9 @@ from fs.types import PROVISIONAL, RENAME_NOREPLACE, ROOT_INO, Attr, Change, Op
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.owners import has_own_objects, require_own, require_own_objects, require_reachable
-from mount.node.paths import key_of
+from mount.node.paths import key_of, walk
 from mount.protocol.answers import Answer, RestoreAnswer, RetainedAnswer, RetainedReport
+from mount.protocol.errors import Denied, NoSuchFile
 from mount.protocol.permissions import caller
 from mount.protocol.requests import FollowRequest, RestoreRequest, RetainedRequest
 
@@ -63,6 +64,10 @@ async def follow(node: Node, request: FollowRequest, job: Job) -> Answer:
 async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
     """Imports the objects at and below a path that another program has added."""
     assert node.arrivals is not None
+    if key and node.cluster is not None:
+        with contextlib.suppress(NoSuchFile, Denied):  # it may only not have been used yet
+            attr, _ = await walk(node.vfs, name_of_part(key))
+            await node.cluster.catalog.import_tree(attr.ino)
     keys = await node.arrivals.unknown_at(key) if key else []
     if not keys and node.core.paths.find(key) is not None:
         raise CkptfsError("exists already")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mount.node.elected import history, keeper, preview, publisher, restore
+from mount.node.elected import history, imports, keeper, preview, publisher, restore
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.protocol import requests
@@ -26,6 +26,7 @@ FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answ
     requests.PersistRequest: publisher.persist,
     requests.RetainedRequest: restore.list_retained,
     requests.RestoreRequest: restore.restore,
+    requests.ImportRequest: imports.import_names,
     requests.FollowRequest: restore.follow,
     HistoryRequest: history.describe_runs,
     requests.AcceptRequest: keeper.accept,

@@ -320,6 +320,12 @@ class Node:
 
         await self._call(rename)
 
+    async def rmdir(self, path: str) -> None:
+        async def rmdir() -> None:
+            await self._vfs.rmdir(*await self._place(path), ROOT)
+
+        await self._call(rmdir)
+
     async def remove(self, path: str, op: Op = ROOT) -> None:
         """Removes a file, or a directory with all below it, like `rm -rf`."""
 
