@@ -16,7 +16,7 @@ from pyfuse3 import FileInfo, RequestContext
 from fs.checkpoints.aside import is_aside, original_key
 from fs.errors import FsError
 from fs.fuse.first_looks import FirstLooks
-from fs.fuse.operations import FuseOps, _op, maps_errors
+from fs.fuse.operations import FuseOps, OutsideChanges, _op, maps_errors
 from fs.fuse.request_stats import RequestStats
 from fs.keeper.book import directory_of
 from fs.keeper.recording import RecordingVfs
@@ -36,8 +36,9 @@ class LoneOps(FuseOps):
         recording: RecordingVfs,
         paths: ObjectKeys,
         is_restarted: Callable[[int], bool],
+        outside: OutsideChanges | None = None,
     ) -> None:
-        super().__init__(vfs, stats, None, recording)
+        super().__init__(vfs, stats, None, recording, outside=outside)
         self._first_looks = looks
         self._paths = paths
         self._is_restarted = is_restarted

@@ -96,6 +96,7 @@ class BucketCatalog:
         self._reading_ahead: set[int] = set()
         self._nursery: trio.Nursery | None = None
         self._owner = owner
+        self.is_unlisted = self._state.is_listing_pending
         # these need nothing from the store
         self.scan, self.set_attr, self.set_xattr = local.scan, local.set_attr, local.set_xattr
         self.is_published, self.load_op_result = local.is_published, local.load_op_result

@@ -65,14 +65,17 @@ class MountNames(Protocol):
     def denies(self, parent: int, name: bytes) -> bool:
         """Returns whether a lookup would miss a name without asking the store."""
 
+    def is_unlisted(self, directory: int, /) -> bool:
+        """Returns whether the mount has not yet read all names of a directory from the store."""
+
     async def add(self, parent: int, name: bytes, new: Arrival) -> bool:
         """Creates a name, and the record of its object."""
 
     async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
         """Gives a regular file a new version, which only the store has. Descriptors stay with the old one."""
 
-    async def remove(self, parent: int, name: bytes, old: Attr) -> bool:
-        """Removes a file or an empty directory."""
+    async def remove(self, parent: int, name: bytes, old: Attr, *, is_replaced: bool) -> bool:
+        """Removes a file or an empty directory. *is_replaced*: `add` follows."""
 
 
 class Arrivals:
@@ -97,6 +100,11 @@ class Arrivals:
         return self._publisher.schedule.book.is_kept(
             self._transfer.index.version_id(row.ino, row.version)
         )
+
+    def is_unlisted(self, prefix: str) -> bool:
+        """Returns whether the mount has a directory, but has not yet read all its names from the store."""
+        attr = self._transfer.paths.find(prefix) if prefix else self._root()
+        return attr is not None and self._names.is_unlisted(attr.ino)
 
     def is_unknown(self, key: str) -> bool:
         """Returns whether the mount has the directory of a key, but knows neither its name nor its object."""
@@ -200,11 +208,11 @@ class Arrivals:
                 old.mode,
                 old.size,
             )
-            if is_same or stat.S_ISDIR(old.mode):
+            if is_same or stat.S_ISDIR(old.mode) or old.is_provisional:
                 return True
         if new is not None and stat.S_ISREG(old.mode) and stat.S_ISREG(new.attr.mode):
             return await self._names.update(parent, name, old, new)
-        if not await self._names.remove(parent, name, old):
+        if not await self._names.remove(parent, name, old, is_replaced=new is not None):
             return False
         with transfer.index.transaction():
             self._objects.drop(row.key)

@@ -16,12 +16,12 @@ import os
 import stat
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from fs.checkpoints.names import has_weights_suffix
-from fs.errors import CkptfsError
+from fs.errors import CkptfsError, FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import HIDDEN, PlainDirectory, StoreRefused
 from fs.storage.directory.attributes import is_plain, plain_etag
@@ -74,7 +74,7 @@ class StoreWatch:
                     await self.look()
                 else:
                     self._began_ns = time.time_ns()
-            except CkptfsError as error:
+            except (CkptfsError, FsError) as error:
                 log.debug("cannot look for new files in the store: %s", error)
             except Exception:
                 log.exception("cannot look for new files in the store; trying again")
@@ -82,17 +82,28 @@ class StoreWatch:
     async def look(self) -> None:
         """Makes one pass. Raises CkptfsError."""
         self._seen_before, self._seen, self._added = self._seen, {}, 0
-        waiting = deque(await self._choose())
+        await self._visit(await self._choose())
+
+    async def _visit(self, keys: list[str]) -> None:
+        waiting = deque(keys)
         while waiting:
             key = waiting.popleft()
             row = self._transfer.objects.get(key)
-            if key and (row is None or not self._is_of_interest(row)):
-                self._watched.pop(key, None)
-                continue
             try:
-                waiting += await self._examine(key, row)
+                if key and (row is None or not self._is_of_interest(row)):
+                    self._watched.pop(key, None)
+                    waiting += await self._examine_unknown(key)
+                else:
+                    waiting += await self._examine(key, row)
             except StoreRefused as error:  # the private directory of a colleague
                 log.debug("%s", error)
+
+    async def _examine_unknown(self, path: str) -> list[str]:
+        """Like `_examine` for a path without a record. Here, the listing of its directory finds it."""
+        return []
+
+    async def _after_listing(self, prefix: str, keys: Sequence[str]) -> None:
+        """Looks for removals, given all *keys* in a directory. Here, each key has its own turn."""
 
     def _is_of_interest(self, row: StoredObject) -> bool:
         if row.version == PROVISIONAL or row.key.startswith(HIDDEN):
@@ -129,7 +140,7 @@ class StoreWatch:
         row = self._transfer.objects.get(key)
         return row is not None and not is_plain(row.etag)
 
-    def _is_steady(self, key: str, state: object) -> bool:
+    async def _is_steady(self, key: str, state: object, ctime_ns: int | None = None) -> bool:
         self._seen[key] = state
         return self._seen_before.get(key) == state
 
@@ -142,14 +153,16 @@ class StoreWatch:
         if status is None:
             if row is not None:
                 self._watched[key] = time.time_ns()
-                if self._is_steady(key, (row, "missing")):
+                if await self._is_steady(key, (row, "missing")):
                     await self._report(row)
             return []
         self._watched[key] = status.st_ctime_ns
         if row is None or key.endswith("/"):
             return await self._list(key, status.st_ctime_ns)
         is_weights = has_weights_suffix(key)
-        if _differs(row, status) and (not is_weights or self._is_steady(key, plain_etag(status))):
+        if _differs(row, status) and (
+            not is_weights or await self._is_steady(key, plain_etag(status))
+        ):
             await (self._report(row) if is_plain(row.etag) else self._check([row]))
         return []
 
@@ -162,8 +175,10 @@ class StoreWatch:
     async def _list(self, prefix: str, ctime_ns: int) -> list[str]:
         if self._listed.get(prefix) == ctime_ns:
             return []
+        if self._store.is_covered and self._arrivals.is_unlisted(prefix):
+            return []  # it may be huge, and lookups ask for single names
         # a second change within the same second leaves the time as it is
-        is_complete, added = self._is_steady(prefix, ctime_ns), []
+        is_complete, added = await self._is_steady(prefix, ctime_ns, ctime_ns), []
         keys = await run_in_thread(self._store.keys_in, prefix, abandon_on_cancel=True)
         async for key in in_slices(keys):
             if (row := self._transfer.objects.get(key)) is not None:
@@ -177,6 +192,7 @@ class StoreWatch:
                     added.append(key)
         if is_complete:
             self._listed[prefix] = ctime_ns
+        await self._after_listing(prefix, keys)
         return [key for key in added if key.endswith("/")]
 
     async def _add(self, key: str) -> bool:
@@ -190,7 +206,7 @@ class StoreWatch:
             return False  # the job has deleted this directory, and only a file of others keeps it
         is_in_new_tree = any(prefix in self._new_trees for prefix in prefixes_above(key))
         is_new_tree = key.endswith("/") and not is_in_new_tree
-        if (is_new_tree or has_weights_suffix(key)) and not self._is_steady(key, info.etag):
+        if (is_new_tree or has_weights_suffix(key)) and not await self._is_steady(key, info.etag):
             return False
         if not is_plain(info.etag) and not is_in_new_tree:
             # a file of ckptfs has come by `cp -a` or `mv`, or is left from an earlier publisher

@@ -294,10 +294,17 @@ def main() -> None:
         None if access is None else looks,
         recording,
         node.core.kernel.has_passthrough,
+        node.store_looks,
     )
     if access is None and recording is not None:
         ops = LoneOps(
-            node.vfs, session.stats, looks, recording, core.paths, core.kernel.is_restarted
+            node.vfs,
+            session.stats,
+            looks,
+            recording,
+            core.paths,
+            core.kernel.is_restarted,
+            node.store_looks,
         )
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:

@@ -20,6 +20,7 @@ class LocalArrivals:
     def __init__(self, core: Core, bucket: BucketCatalog, vfs: Vfs, fetcher: Fetcher) -> None:
         self._core = core
         self._bucket = bucket
+        self.is_unlisted = bucket.is_unlisted
         self._vfs = vfs
         self._fetcher = fetcher
 
@@ -50,11 +51,15 @@ class LocalArrivals:
         await run_in_thread(core.kernel.forget_pages, old.ino, abandon_on_cancel=True)
         return True
 
-    async def remove(self, parent: int, name: bytes, old: Attr) -> bool:
+    async def remove(self, parent: int, name: bytes, old: Attr, *, is_replaced: bool) -> bool:
         is_directory = stat.S_ISDIR(old.mode)
+        if old.is_provisional and not is_directory:
+            # The kernel has never looked it up. This lookup drops the name if the store lacks it.
+            return await self._bucket.lookup(parent, name) is None
         if is_directory and not self._core.index.is_empty(old.ino):
             return False
         remove = self._bucket.rmdir if is_directory else self._bucket.unlink
         self._vfs.on_name_removed(await remove(parent, name, time.time_ns(), Op(0, 0)))
-        await run_in_thread(self._core.kernel.forget_name, parent, name, abandon_on_cancel=True)
+        if not is_replaced:  # a lookup must not miss the symlink `latest` meanwhile
+            await run_in_thread(self._core.kernel.forget_name, parent, name, abandon_on_cancel=True)
         return True

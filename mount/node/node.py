@@ -26,6 +26,8 @@ from fs.posix.xattrs import VirtualXattrs
 from fs.storage.base import as_directory
 from fs.threads import run_in_thread
 from fs.upload.arrivals import Arrivals
+from fs.upload.covered_watch import CoveredWatch
+from fs.upload.store_watch import StoreWatch
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.copies import Copies
@@ -36,6 +38,7 @@ from mount.node.keeping import Keeping
 from mount.node.local_arrivals import LocalArrivals
 from mount.node.resources import Resources
 from mount.node.store import read_owner
+from mount.node.store_looks import StoreLooks
 from mount.node.store_opens import StoreOpens
 from mount.node.uploads import Uploads
 from mount.protocol.errors import Unsupported
@@ -56,6 +59,7 @@ class Node:
 
     - `cache`: None if files have no copies elsewhere, and there is no local disk.
     - `store`: the object store, or None. `uploads`, `arrivals`: None without one, and on a read-only mount.
+    - `store_watch`: None unless it uploads to a directory. `store_looks`: None unless the mount also covers that.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`, `historian`: None if the mount keeps no checkpoints. In a cluster, they run only on the elected node.
     - `locks`: None without a cluster, where the kernel executes flock(2). The session runs them.
@@ -102,6 +106,18 @@ class Node:
         self.arrivals = self._build_arrivals()
         if self.uploads is not None:
             self.uploads.arrivals = self.arrivals
+        self.store_watch, self.store_looks = self._build_watch()
+
+    def _build_watch(self) -> tuple[StoreWatch | None, StoreLooks | None]:
+        uploads, arrivals = self.uploads, self.arrivals
+        directory = None if uploads is None else as_directory(uploads.transfer.store)
+        if uploads is None or arrivals is None or directory is None:
+            return None, None
+        parts = directory, uploads.transfer, arrivals, uploads.object_check.check
+        if not directory.is_covered:
+            return StoreWatch(*parts), None
+        book = uploads.schedule.book
+        return CoveredWatch(*parts, book), StoreLooks(self.core, self.coordinator, arrivals, book)
 
     def _build_store_opens(self) -> StoreOpens | None:
         directory = None if self.store is None else as_directory(self.store)
@@ -216,8 +232,10 @@ class Node:
                     await self.keeping.delay_mount()
             elif (store := self.store) is not None and not self.core.resources.fresh:
                 nursery.start_soon(lambda: run_in_thread(read_owner, store, abandon_on_cancel=True))
-        if self.uploads is not None:
-            nursery.start_soon(self.uploads.watch_store)
+        if self.store_watch is not None:
+            nursery.start_soon(self.store_watch.run)
+        if self.store_looks is not None:
+            nursery.start_soon(self.store_looks.run)
         if self._store_opens is not None:
             nursery.start_soon(self._store_opens.run)
 

@@ -24,7 +24,6 @@ from fs.upload.multipart_table import MultipartTable
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import ChangeNotices, find_unrecorded
 from fs.upload.scheduler import Schedule
-from fs.upload.store_watch import StoreWatch
 from mount.node import preemption
 from mount.node.cache import Cache
 from mount.node.core import Core
@@ -91,11 +90,6 @@ class Uploads:
             cycles.object_records.stand_in() if in_cluster else self.own_records,
             self,
         )
-
-    async def watch_store(self) -> None:
-        """Looks for the changes of other programs in a directory store, until cancelled."""
-        if self.arrivals and (directory := as_directory(self.transfer.store)):
-            await StoreWatch(directory, self.transfer, self.arrivals, self.object_check.check).run()
 
     # a single mount
 

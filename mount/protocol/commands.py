@@ -83,6 +83,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.StatesRequest: Command(_NOBODY, Role.PUBLISHER),
     requests.FsyncRequest: Command(_NOBODY, Role.PUBLISHER),
     requests.ImportRequest: Command(_NOBODY, Role.PUBLISHER),
+    requests.CompareRequest: Command(_NOBODY, Role.PUBLISHER),
     requests.FollowRequest: Command(_NOBODY, Role.PUBLISHER),
     requests.AcceptRequest: Command(_NOBODY, Role.KEEPER, ACCEPT_S),
     requests.RecoveredRequest: Command(_NOBODY, Role.KEEPER, ACCEPT_S),

@@ -236,6 +236,13 @@ class ImportRequest(Request[answers.ImportAnswer], tag="import"):
     is_deep: bool = False
 
 
+class CompareRequest(Request[answers.Answer], tag="compare"):
+    """Asks the publisher to compare paths with a covered directory: soon, or at once if a process waits."""
+
+    keys: list[str]
+    is_awaited: bool = False
+
+
 class FollowRequest(Request[answers.Answer], tag="follow"):
     """Asks the publisher to take over another program's change of an object, which a process is waiting for."""
 

@@ -96,7 +96,7 @@ class ClusterArrivals:
         self._record(new.record(self._index.node_ids.node(record.ino), version))
         return True
 
-    async def remove(self, parent: int, name: bytes, old: Attr) -> bool:
+    async def remove(self, parent: int, name: bytes, old: Attr, *, is_replaced: bool) -> bool:
         place, txn = self._index.place(parent, name), self._leader.transaction()
         if (record := await self._require_unchanged(txn, records.name_key(place), old)) is None:
             return False

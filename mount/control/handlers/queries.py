@@ -46,6 +46,8 @@ async def do_ls(node: Node, request: LsRequest, job: Job) -> LsAnswer:
     attr, name = await walk(node.vfs, request.path)
     found, next_cookie = [(name, attr.ino)], 0
     if stat.S_ISDIR(attr.mode):
+        if node.store_looks is not None:
+            await node.store_looks.before_listing(attr.ino)
         rows = await _page(node.vfs.catalog, attr.ino, request)
         found = [(row.name, row.attr.ino) for row in rows]
         next_cookie = rows[-1].cookie if len(rows) == PAGE_ENTRIES else 0

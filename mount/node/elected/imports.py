@@ -8,10 +8,11 @@ import trio
 
 from fs.storage.base import StoreError, StoreRefused
 from fs.storage.object_metadata import name_of_part
+from fs.upload.covered_watch import CoveredWatch
 from mount.node.job import Job
 from mount.node.node import Node
-from mount.protocol.answers import ImportAnswer
-from mount.protocol.requests import ImportRequest
+from mount.protocol.answers import Answer, ImportAnswer
+from mount.protocol.requests import CompareRequest, ImportRequest
 from replicator.etcd import EtcdError
 
 log = logging.getLogger("ckptfs.discovery")
@@ -38,3 +39,14 @@ async def import_names(node: Node, request: ImportRequest, job: Job) -> ImportAn
         log.debug("cannot import names, will retry: %s", error)
         return None
     return ImportAnswer(timed_out=not is_done)
+
+
+async def compare(node: Node, request: CompareRequest, job: Job) -> Answer:
+    """Follows the changes of other programs at some paths."""
+    if isinstance(watch := node.store_watch, CoveredWatch):
+        if request.is_awaited:
+            for path in request.keys:
+                await watch.compare(path)
+        else:
+            watch.note(request.keys)
+    return Answer()

@@ -27,6 +27,7 @@ FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answ
     requests.RetainedRequest: restore.list_retained,
     requests.RestoreRequest: restore.restore,
     requests.ImportRequest: imports.import_names,
+    requests.CompareRequest: imports.compare,
     requests.FollowRequest: restore.follow,
     HistoryRequest: history.describe_runs,
     requests.AcceptRequest: keeper.accept,

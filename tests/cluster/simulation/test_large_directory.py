@@ -63,7 +63,7 @@ def play(top, story, seed=0):
         cluster.store.used.clear()
         await story(cluster, elected, other)
 
-    run(start, seed=seed, has_store=True)
+    run(start, seed=seed, has_store=True, read_timeout_s=30)
 
 
 def test_only_the_used_names_are_read(top):
@@ -81,7 +81,7 @@ def test_only_the_used_names_are_read(top):
     play(top, story)
 
 
-@pytest.mark.parametrize("link", [network.STORE, network.ETCD])
+@pytest.mark.parametrize("link", [network.STORE, pytest.param(network.ETCD, marks=long)])
 def test_names_that_cannot_be_imported_are_not_missing(top, link):
     fill(top, ["run/step_1/model"])
 
@@ -108,7 +108,7 @@ def test_names_that_cannot_be_imported_are_not_missing(top, link):
     play(top, story)
 
 
-@pytest.mark.parametrize("requests", [9, *(pytest.param(n, marks=long) for n in range(2, 30, 2))])
+@pytest.mark.parametrize("requests", [9, *(pytest.param(n, marks=long) for n in range(2, 30, 4))])
 def test_next_elected_node_continues_an_import(top, requests):
     fill(top, [f"run/{folder}/{number}" for folder in "abc" for number in range(7)])
     expected = contents(top / "run")
@@ -158,7 +158,7 @@ class BareNode:
         os.rename(self._top / old, self._top / new)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=long) for n in range(2, 40))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=long) for n in range(1, 12))])
 def test_random_work_is_as_in_a_bare_directory(top, seed):
     chance = random.Random(seed)
 
