@@ -115,6 +115,11 @@ PARTS = {
         "python -m tests.benchmarks.shared_reads --mib 64 --blocks 64 --mbit-s 80 --rounds 2",
         "--mib 4 --blocks 4 --rounds 1",
     ),
+    "large_directory": Part(
+        "python -m tests.benchmarks.large_directory",
+        "--samples 1 --files 500 --idle-s 1",
+        limit_s=600,
+    ),
     "repair": Part("python -m tests.benchmarks.repair --seeds 3", "--seeds 1"),
     "thousand_nodes": Part(
         "python -m tests.benchmarks.thousand_nodes --nodes 1000 --files 800,8000",
