@@ -12,6 +12,7 @@ from fs.storage import store_size
 from fs.storage.directory.store import DirectoryStore
 from mount.system.run_dir import RunDir
 from replicator.uploads import directory_import
+from tests.fs.upload import test_later_work as new_mounts
 from tests.support.virtual import network
 from tests.support.virtual.cluster import LEASE_S, run
 
@@ -122,6 +123,22 @@ def test_next_elected_node_continues_an_import(top, requests):
     play(top, story)
     assert contents(top / "old") == expected
     assert not (top / "run").exists()
+
+
+@pytest.mark.parametrize("is_fixed", [False, pytest.param(True, marks=long)])
+def test_new_cluster_undoes_a_torn_save_before_any_use(top, monkeypatch, is_fixed):
+    mount_alone = new_mounts.mounted
+
+    async def story(cluster, elected, node):
+        await node.ask("wait")
+
+    def mount(base, name, job):
+        return play(top, story) if name == "new" else mount_alone(base, name, job)
+
+    monkeypatch.setattr(new_mounts, "mounted", mount)
+    before, after = new_mounts.play(top.parent, "true", is_fixed=is_fixed, is_torn=True)
+    assert [max(data[0] for data in files.values()) for files in (before, after)] == [4, 3]
+    assert before.keys() - after.keys() <= {"step_4/model.pt"}
 
 
 async def outcome(call, *arguments):
