@@ -13,6 +13,7 @@ from mount.launcher.job.command import WATCH_S
 from tests.deploy.jobs.lib import JobSite, Task
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.deploy.jobs.test_directory_is_truth import TOOLS, bare
+from tests.deploy.jobs.test_warm_start import kill
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -217,3 +218,26 @@ def test_job_is_told_of_a_rank_outside_the_mount(site, nodes):
     finish(site, *tasks)
     assert tasks[-1].output.count("conflict: ") == 1
     assert "tmp/model/rank_1.pt was written outside the mount" in tasks[-1].output
+
+
+@long
+@with_etcd
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+def test_steps_for_single_nodes_resume_from_ram(site, nodes):
+    site.config.write_text(HOURLY)
+    script = "await go; save 1; ckptfs persist .; ckptfs wait .; save 2"
+    script += "; ckptfs wait . --until replicated" * (len(nodes) > 1)
+    for step, (node, work) in enumerate(zip(nodes, [script, "true"], strict=False)):
+        work += "; echo ready; await never"
+        assert has_mount(srun(site, 1, node, work, step=step, allocated=3))
+    site.flag("go")
+    site.tasks[0].until_printed("ready")
+    kill(site.tasks)
+    assert (site.store / "latest").read_text() == "step_1"
+    again = [
+        srun(site, 1, node, "cat latest; await end", step=step, allocated=3)[0]
+        for step, node in enumerate(nodes, 2)
+    ]
+    assert has_mount(again)
+    finish(site, *again)
+    assert all("on-mount\nstep_2" in task.output for task in again)
