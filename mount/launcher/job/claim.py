@@ -281,9 +281,10 @@ class JobClaim:
         return owner.refusal(self.store)
 
     def has_ended_at(self, places: frozenset[str], free: Collection[str]) -> bool:
-        """Returns whether the start at some *places* has the claim, and is over. *free*: places without a lock."""
+        """Returns whether a start that has mounted at some *places* is over. *free*: places without a lock."""
         with contextlib.suppress(*_ERRORS):
-            owner = _owner(self.store)
+            if (owner := _owner(self.store)).released:
+                return True  # its first node has died, and the others have finished
             self._silence.note(owner.renewed_ns / 1e9)
             record = self._read(owner.id)
             if record is not None and places.issubset(record.places.values()):

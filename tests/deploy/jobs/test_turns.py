@@ -7,12 +7,15 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from fs.storage.ownership import Owner, Ownership, release_ended
 from mount.launcher.job import claim
 from mount.launcher.job.allocation import allocated_nodes, job_of, own_variables
 from mount.launcher.job.meeting import Stage, gather
 from mount.launcher.job.step import JobStep, find_step
 from mount.launcher.job.turns import Action, JobStart, Phase, choose_turn, phase_for
+from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_launchers import board_of
+from tests.support.nodes.memory_store import MemoryStore
 
 ME = JobStart("5", "job-1", places=frozenset("a"), session="5")
 
@@ -97,6 +100,15 @@ def test_only_silence_that_was_watched_counts(monkeypatch, skew_s):
         silence.note(100 + skew_s)
         assert now_s > 500 or not silence.is_overdue
     assert silence.is_overdue
+
+
+def test_released_claim_ends_the_note_of_a_dead_node(tmp_path):
+    store = MemoryStore()
+    Ownership(store, Owner("old", "old")).claim()
+    new = claim.JobClaim(None, RunDir("new", tmp_path), store, board_of(tmp_path), covers=True)
+    assert not new.has_ended_at(frozenset("abc"), "bc")
+    release_ended(store, "old")
+    assert new.has_ended_at(frozenset("abc"), "bc")
 
 
 def test_owner_keeps_the_notes_of_a_waiting_job(tmp_path):
