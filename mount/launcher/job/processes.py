@@ -16,6 +16,7 @@ import io
 import json
 import math
 import os
+import resource
 import select
 import shutil
 import signal
@@ -251,6 +252,9 @@ class UserCommand:
                 self._process.send_signal(received.si_signo)
         if signal.sigtimedwait({signal.SIGINT}, 0):  # that Ctrl-C was meant for the command
             self.signalled_s = time.monotonic()
+        # mpirun of MPICH ends the other ranks after a death by a signal, but not after the status 139
+        if status < 0 and "MPI_LOCALNRANKS" in os.environ:
+            atexit.register(_die_of, -status)
         return status if status >= 0 else EXIT_SIGNAL - status
 
     def terminate(self) -> bool:
@@ -259,6 +263,14 @@ class UserCommand:
         if not was_stopping:
             self._process.terminate()
         return not was_stopping
+
+
+def _die_of(number: int) -> None:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # it could replace the command's core file
+    if number != signal.SIGKILL:
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
+    signal.raise_signal(number)
 
 
 def _with_ckptfs(path: str) -> str:

@@ -78,7 +78,7 @@ pmi init pmi_version=1 pmi_subversion=1; pmi barrier_in
 cd "$CKPTFS_DIR"; echo $rank > rank_$rank.pt
 for other in 0 1 2 3 4; do until [ -s rank_$other.pt ]; do sleep 0.1; done; done
 echo loaded $(cat rank_?.pt) from $(findmnt -no FSTYPE .)
-if [ "$1" = crash ]; then [ $rank = 1 ] || sleep infinity; exit 9; fi
+if [ "$1" = crash ]; then [ $rank = 1 ] || sleep infinity; kill -SEGV $$; fi
 pmi finalize
 """
 LAUNCHERS = {
