@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import time
 from pathlib import Path
 
 from fs.checkpoints.names import recognise
@@ -20,6 +21,7 @@ from mount.protocol.requests import CheckpointsRequest, TopRequest
 from mount.system.run_dir import RunDir
 
 SEARCH_S, HURRIED_SEARCH_S = 10.0, 1.0
+MANIFEST_S, POLL_S = 5.0, 0.1
 
 
 def start_line(run: RunDir, settings: Settings, directory: Path, nodes: int) -> str:
@@ -82,7 +84,11 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
         with contextlib.suppress(CkptfsError, OSError):
             # a search would import data sets, and the runs of other jobs
             is_large = settings.store_directory and is_large_directory(DirectoryStore(store))
-            newest = _last_kept(run) if is_large else _newest_stored(run, began_ns)
+            newest = (
+                _last_kept(run, MANIFEST_S * is_uploaded)
+                if is_large
+                else _newest_stored(run, began_ns)
+            )
             paths = [f"{store}/{path}" for path in newest]
             if settings.store_directory and not all(map(os.path.lexists, paths)):
                 return  # the user has just moved or deleted it
@@ -99,9 +105,14 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
     return f"newest stored checkpoint: {answers[-1]}"
 
 
-def _last_kept(run: RunDir) -> list[str]:
-    """Returns the last stored save of the series that this job has changed, if there is one."""
-    kept = ask_worker(run, CheckpointsRequest(b"", timeout_s=0, with_tiers=True)).kept
+def _last_kept(run: RunDir, wait_s: float) -> list[str]:
+    """Returns the last stored save of the series that this job has changed. Waits *wait_s* for its manifest."""
+    end_s = time.monotonic() + wait_s
+    while True:
+        kept = ask_worker(run, CheckpointsRequest(b"", timeout_s=0, with_tiers=True)).kept
+        if time.monotonic() >= end_s or not any(saves.uploading_ns for saves in kept):
+            break
+        time.sleep(POLL_S)
     _, key = max(((one.stored.saved_ns, one.stored.key) for one in kept), default=(0, ""))
     if not key:
         return []
