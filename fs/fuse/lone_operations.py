@@ -16,7 +16,7 @@ from pyfuse3 import FileInfo, RequestContext
 from fs.checkpoints.aside import is_aside, original_key
 from fs.errors import FsError
 from fs.fuse.first_looks import FirstLooks
-from fs.fuse.operations import FuseOps, OutsideChanges, _op, maps_errors
+from fs.fuse.operations import FuseOps, LookObserver, _op, maps_errors
 from fs.fuse.request_stats import RequestStats
 from fs.keeper.book import directory_of
 from fs.keeper.recording import RecordingVfs
@@ -36,7 +36,7 @@ class LoneOps(FuseOps):
         recording: RecordingVfs,
         paths: ObjectKeys,
         is_restarted: Callable[[int], bool],
-        outside: OutsideChanges | None = None,
+        outside: LookObserver | None = None,
     ) -> None:
         super().__init__(vfs, stats, None, recording, outside=outside)
         self._first_looks = looks

@@ -30,7 +30,7 @@ SENT_BYTES = 3000  # with one more path, they fit into a message between nodes
 
 
 class StoreLooks:
-    """Implements fs.fuse.operations.OutsideChanges. `run` must be running."""
+    """Implements fs.fuse.operations.LookObserver. `run` must be running."""
 
     cache_timeout_s = INTERVAL_S
 
