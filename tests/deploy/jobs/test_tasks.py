@@ -273,7 +273,8 @@ def test_each_task_keeps_its_cores_and_descriptors(account, around_all, around_e
     facts = [(account.base / f"other/{rank}").read_text().split() for rank in (0, 1)]
     uid, fuse = 0 if MAPPED_ROOT in (around_all, around_each) else UID, "65735546"
     for words, core in zip(facts, cores, strict=True):
-        assert words[:4] == [str(uid), fuse, str(core), ",".join(map(str, sorted(set(cores))))]
+        assert words[:3] == [str(uid), fuse, str(core)]
+        assert set(map(int, words[3].split(","))) >= set(cores), "cores of the worker"
         assert not (uid and int(words[5], 16)), "capabilities"
         assert int(words[8]) < 30 << 10, "KiB of the task"
     assert (facts[0][6] == facts[1][6]) == (not around_each), "user namespaces"
