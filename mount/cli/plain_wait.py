@@ -12,7 +12,8 @@ import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from fs.checkpoints.names import is_log
+from fs.checkpoints.judge import judge_file
+from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_view import key_of
@@ -93,12 +94,13 @@ class PlainWait:
 def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
     job, relative = store.job, store.relative(path)
     key, links = key_of(relative), _links_to(store, path)
-    if job.state == "unknown":
+    state = "ended" if job.state == "unknown" and store.was_never_mounted() else job.state
+    if state == "unknown":
         # NFS can fail the read of a claim that is just being renewed
         if watch.is_over or not (watch.has_changed or os.access(store.path / "owner", os.R_OK)):
             raise JobLost(f"{path}: {job.describe()}; wait inside the job")
         return _unconfirmed(key, job.describe())
-    if job.state == "ended" and not store.intents:
+    if state == "ended" and not store.intents:
         os.stat(path)
         if problem := _problem_of(store, relative):
             if _problem_of(store, relative, only_proof=True):
@@ -133,7 +135,7 @@ def _links_to(store: PlainStore, path: str) -> list[str]:
 
 
 def _problem_of(store: PlainStore, relative: str, *, only_proof: bool = False) -> str | None:
-    """Returns why a numbered checkpoint is not complete, or ""; None if the path is none.
+    """Returns why a numbered checkpoint is not complete, or "". For another path: why it is torn, or None.
 
     *only_proof*: a difference from the previous checkpoints does not count.
     """
@@ -146,4 +148,17 @@ def _problem_of(store: PlainStore, relative: str, *, only_proof: bool = False) -
             is_guess = checkpoint.problem == directory.missing_part(candidate)
             is_guess &= key_of(relative) not in store.facts.uncommitted
             return "" if only_proof and is_guess else checkpoint.problem
-    return None
+    return _why_torn(store.local_path(relative)) or None
+
+
+def _why_torn(path: str) -> str:
+    """Returns the proof that a file of weights is cut off, or ""."""
+    if has_weights_suffix(path) and os.path.isfile(path):
+        with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
+            fd = file.fileno()
+            size = os.fstat(fd).st_size
+            verdict = judge_file(
+                path, size, lambda at, length: os.pread(fd, min(length, size), min(at, size))
+            )
+            return verdict.problem if verdict.is_proof else ""
+    return ""

@@ -70,7 +70,18 @@ class PlainStore(WithoutMount):
             say_remark(f"ckptfs: {self.job.describe()}{more}")
         return {"job": self.job.as_json(key)}
 
+    def was_never_mounted(self) -> bool:
+        """Returns whether only jobs that run directly on the directory have left records."""
+        with contextlib.suppress(OSError):
+            names = os.listdir(self.path)
+            return all(
+                name.startswith(("bare.", "jobs-", "tmp", "meta", "probes")) for name in names
+            )
+        return False
+
     def why_behind(self, key: str) -> str:
+        if self.job.state == "unknown" and self.was_never_mounted():
+            return ""
         is_reported = self.job.state in ("running", "ended")
         return "" if is_reported and not self.job.may_lack_saves(key) else self.job.describe()
 

@@ -31,10 +31,18 @@ STUCK = "the last whole save cannot be uploaded while other ranks overwrite it"
 class EarlyExit:
     """`problem`: why the files are not safe yet, or "". `left`: these files, if they are known.
 
-    *stays*: only a task exits, and the node goes on with its other tasks.
+    *stays*: only a task exits, and the node goes on with its other tasks. *writers_s*: the wait for open files.
     """
 
-    def __init__(self, mount: JobMount, team: Team | None, *, stays: bool = False) -> None:
+    def __init__(
+        self,
+        mount: JobMount,
+        team: Team | None,
+        *,
+        stays: bool = False,
+        writers_s: float = ending.WRITERS_S,
+    ) -> None:
+        self._writers_s = writers_s
         self._stays = stays
         self._mount = mount
         self._team = team
@@ -81,7 +89,7 @@ class EarlyExit:
                 self.problem = STUCK if self._upload.is_stuck else ""
                 return True
             elif all(report.state == "writing" for report in self.left):
-                limit_s = min(limit_s, ending.WRITERS_S)
+                limit_s = min(limit_s, self._writers_s)
         except CkptfsError as error:
             self.problem = f"cannot upload the remaining files: {error}"
         if waited_s > limit_s and not self._stays:

@@ -28,7 +28,7 @@ from mount.cli.output import say_error, say_warnings
 from mount.launcher.job import places
 from mount.launcher.job.allocation import job_of, restarts_of
 from mount.launcher.job.boards import ERRORS, make_hidden
-from mount.launcher.job.claim import CLAIM_S, JobClaim, Silence, place_of
+from mount.launcher.job.claim import JobClaim, Silence, place_of
 from mount.launcher.job.meeting import ADMISSION_S, NOTICE_S, Meeting, Stage, WaitNotice, pauses
 from mount.launcher.job.presence import BEAT_S, Sighting, StartNotes, StartPresence
 from mount.launcher.job.processes import pause_start
@@ -90,7 +90,7 @@ class OtherStarts:
             return True
         silence = self._silences.setdefault(start.id, Silence())
         silence.note(sighting.touched_s)
-        return silence.is_overdue or (silence.age_s > CLAIM_S and start.id not in self.alive)
+        return silence.is_overdue
 
     def find(self, free: set[str]) -> list[JobStart]:
         """Returns those that have not ended. *free*: the places of this start without a lock. Raises OSError."""

@@ -22,7 +22,7 @@ from mount.cli.calls import ask_worker
 from mount.cli.output import count_text, say_error, say_some, say_warnings
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
-from mount.launcher.job import ending, processes, summary
+from mount.launcher.job import ending, monitors, processes, summary
 from mount.launcher.job.early_exit import EarlyExit
 from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mark import own_node
@@ -104,16 +104,8 @@ class JobEnd:
             meeting = team.meeting
             if is_restarting or is_unwritten:
                 meeting.mark(Stage.RESTARTING if is_restarting else Stage.UNWRITTEN)
-            early = EarlyExit(mount, team)
-            for running in team.waiting(Stage.ENDED):
-                is_signalled = self._options.kill_on_bad_exit or self._signal_age_s() < NOTICE_S
-                is_restarting = self._is_restarting()
-                if (status or team.has_outlived_step()) and early.is_due(
-                    running, is_restarting=is_restarting, is_signalled=is_signalled
-                ):
-                    meeting.refresh()
-                    if team.behind(Stage.ENDED) and (status or team.has_outlived_step()):
-                        return self._exit_early(early, is_restarting=is_restarting)
+            if (early_status := self._await_others(team)) is not None:
+                return early_status
             is_unwritten = meeting.at(Stage.UNWRITTEN) == meeting.nodes
             is_restarting = self._is_restarting() and team.present <= meeting.at(Stage.RESTARTING)
             has_failed |= bool(team.present & meeting.at(Stage.FAILED))
@@ -132,6 +124,25 @@ class JobEnd:
         return self._upload(
             keeps=self._may_restart and has_failed and not is_dismissed, is_unwritten=is_unwritten
         )
+
+    def _await_others(self, team: Team) -> int | None:
+        """Waits for the commands of the other nodes. Returns the exit status if this node has left before."""
+        mount, status = self._mount, self._command.status
+        early = EarlyExit(mount, team) if status else None
+        with contextlib.ExitStack() as stack:
+            for running in team.waiting(Stage.ENDED):
+                is_signalled = self._options.kill_on_bad_exit or self._signal_age_s() < NOTICE_S
+                is_restarting = self._is_restarting()
+                if not (status or team.has_outlived_step()):
+                    continue
+                if early is None:  # its time limits begin at the end of the step
+                    early = EarlyExit(mount, team, writers_s=ending.WRITERS_S + ending.MONITORS_S)
+                    stack.enter_context(monitors.ended_after(mount.run, ending.WRITERS_S))
+                if early.is_due(running, is_restarting=is_restarting, is_signalled=is_signalled):
+                    team.meeting.refresh()
+                    if team.behind(Stage.ENDED) and (status or team.has_outlived_step()):
+                        return self._exit_early(early, is_restarting=is_restarting)
+        return None
 
     def _upload_command(self) -> str:
         return upload_command(self._mount, self._team)

@@ -26,6 +26,7 @@ from mount.system import mounts
 from mount.system.run_dir import RunDir
 
 POLL_S = 0.5
+_ARCHIVES = tuple(".tar .tgz .gz .bz2 .xz .zst .lz4 .zip".split())
 _DESCRIPTOR = re.compile(rb"pos:\s+(\d+)\nflags:\s+(\d+)\nmnt_id:\s+(\d+)")
 
 
@@ -38,6 +39,8 @@ class _Output(NamedTuple):
     offset: int
 
     def may_be_weights(self) -> bool:
+        if self.path.endswith(_ARCHIVES):
+            return True  # tar cz step_9 > final.tgz &
         if self.fd in (1, 2) or is_log(self.path):
             return has_weights_suffix(self.path)
         return may_hold_weights(self.path, self.offset)

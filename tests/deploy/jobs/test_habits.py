@@ -101,3 +101,11 @@ def test_tools_that_fail_in_the_namespace_get_a_warning(tmp_path):
     assert "--no-group" in warning
     assert len(tool_warnings(["sh", "-c", "ssh host; chgrp team f; rsync -a --no-group x y"])) == 2
     assert not tool_warnings(["python", "train.py", "--no-ssh", "--sync=rsync", "x"])
+
+
+@long
+def test_archive_in_the_background_is_not_cut_off(site):
+    script = "echo ready; { head -c 99999 /dev/zero; sleep 13; echo; } > final.tar.gz &"
+    (task,) = start_on(site, "a", script)
+    assert "killing" not in task.succeeds()
+    assert (site.store / "final.tar.gz").stat().st_size == 100_000

@@ -265,3 +265,29 @@ def test_colleague_waits_and_learns_no_private_name(base):
             (base / "ram/end").touch()
         running.result()
     assert '"running"' in seen and "latest: 7" in seen and "secret" not in seen
+
+
+@pytest.mark.parametrize("name", ["last.pt", "step_3/model.pt"])
+def test_wait_does_not_confirm_a_torn_file(job, ckptfs, name):
+    (path := job.root / name).write_bytes(WEIGHTS[:500])
+    assert "not complete" in ckptfs("wait", path, status=1)
+    job.is_alive = True
+    job.report()
+    ckptfs("wait", path, "--timeout", 30, status=5)
+    path.write_bytes(WEIGHTS)
+    ckptfs("wait", path, "--timeout", 30)
+    for other, text in {"DONE": "", "train.log": "1", "scores.json": "{}\n{}\n"}.items():
+        (job.root / other).write_text(text)
+        ckptfs("wait", job.root / other, "--timeout", 30)
+    job.is_alive = False
+    ckptfs("wait", path, status=7)
+
+
+def test_only_a_directory_without_records_needs_no_claim(job, ckptfs):
+    (job.root / HIDDEN / "owner").unlink()
+    ckptfs("wait", job.root / "step_3")
+    ckptfs("latest", job.root / "new", status=1)
+    job.report()
+    (job.root / HIDDEN / "owner").unlink()
+    ckptfs("wait", job.root / "step_3", status=7)
+    ckptfs("latest", job.root / "new", status=7)

@@ -52,6 +52,10 @@ def has_mount(tasks: list[Task]) -> bool:
     return answer
 
 
+def start_notes(site: JobSite) -> str:
+    return "".join(note.read_text() for note in site.store.glob("*/start.*[0-9a-f]"))
+
+
 def finish(site: JobSite, *tasks: Task) -> None:
     site.flag("end")
     for task in tasks:
@@ -112,7 +116,7 @@ def test_silent_job_loses_the_directory(site):
     late = "await go; echo 1 > late.pt; ckptfs wait --timeout 5s . || true; echo done; await never"
     (first,) = srun(site, 1, "a", late)
     assert has_mount([first])
-    wait_until(lambda: "running" in next(site.store.glob("*/start.*")).read_text(), "the note")
+    wait_until(lambda: "running" in start_notes(site), "the note")
     first.signal_all(signal.SIGSTOP)  # a claim whose process exists never expires
     second = srun(site, 2, "b", "await end")
     assert has_mount(second)

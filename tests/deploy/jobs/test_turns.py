@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -10,7 +11,9 @@ from msgspec.structs import replace
 from fs.storage.ownership import Owner, Ownership, release_ended
 from mount.launcher.job import claim
 from mount.launcher.job.allocation import allocated_nodes, job_of, own_variables
+from mount.launcher.job.entry import OtherStarts
 from mount.launcher.job.meeting import Stage, gather
+from mount.launcher.job.presence import StartNotes
 from mount.launcher.job.step import JobStep, find_step
 from mount.launcher.job.turns import Action, JobStart, Phase, choose_turn, phase_for
 from mount.system.run_dir import RunDir
@@ -150,3 +153,20 @@ def test_batch_script_ignores_the_step_of_its_submitter(tmp_path, file, of_batch
 def test_job_has_one_name_and_size_in_all_its_steps():
     assert job_of({"SLURM_JOB_ID": "8", "SLURM_JOB_ID_HET_GROUP_0": "7"}, None) == "slurm-7"
     assert allocated_nodes({"SLURM_JOB_CPUS_PER_NODE": "72(x2),36"}) == 3
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_old_note_alone_ends_no_job(tmp_path, monkeypatch, is_alive):
+    """The store has just returned after ten minutes, or the clocks differ."""
+    notes, store, now_s = StartNotes(tmp_path), MemoryStore(), 0
+    clock = type("Clock", (), {"time": lambda: time.time() + 600, "monotonic": lambda: now_s})
+    monkeypatch.setattr(claim, "time", clock)
+    notes.path.mkdir()
+    notes.write(trainer := JobStart("1", "job-2", phase=Phase.RUNNING, places=frozenset("b")))
+    Ownership(store, Owner("old", "old")).claim()
+    new = claim.JobClaim(None, RunDir("new", tmp_path), store, board_of(tmp_path), covers=True)
+    others = OtherStarts(notes, ME, new)
+    for now_s in range(15):
+        if is_alive and now_s % 5 == 4:
+            notes.touch(trainer)
+        assert others.find({"a"}) == [trainer] * (is_alive or now_s < claim.WATCH_S)
