@@ -53,6 +53,11 @@ class LateAdmission:
     def _look(self) -> None:
         meeting, members = self._meeting, self._peers.members
         if self._peers.outage_s:
+            if len(members) == 1:  # a node may have joined and died between two looks
+                admitted = meeting.of_other_steps - meeting.at(Stage.LEFT)
+                members = members | {
+                    one for one in admitted if math.isinf(self._peers.unseen_s(one))
+                }
             if len(members) == 2:
                 self._continue_alone(min(members - {meeting.node}))
             return

@@ -167,14 +167,19 @@ def test_steps_of_a_job_share_a_cluster_and_end_alone(site):
 @long
 @with_etcd
 @pytest.mark.timed
-def test_killed_step_does_not_stop_the_other(site):
+@pytest.mark.parametrize("is_unseen", [True, False])
+def test_killed_step_does_not_stop_the_other(site, is_unseen):
     trainer = srun(site, 1, "a", "await end; save 1", allocated=2)
     assert has_mount(trainer)
     other = srun(site, 1, "b", "await never", step=1, allocated=2)
+    if is_unseen:
+        wait_until(lambda: list(site.board.glob("admitted.*")), "the admission")
+        os.kill(trainer[0].process.pid, signal.SIGSTOP)
     assert has_mount(other)
     (agent,) = trainer[0].node.run_dir.glob("job-*/agent.json")
     wait_until(lambda: len(json.loads(agent.read_text())["members"]) == 2, "two members")
     other[0].kill_all()
+    os.kill(trainer[0].process.pid, signal.SIGCONT)
     wait_until(lambda: len(json.loads(agent.read_text())["members"]) == 1, "the new quorum")
     site.flag("end")
     trainer[0].succeeds()
