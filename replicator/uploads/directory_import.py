@@ -17,14 +17,20 @@ from dataclasses import dataclass, field
 
 import trio
 
-from fs.metadata.bucket_entries import NO_ETAG, path_of_key
+from fs.metadata.bucket_entries import (
+    NO_ETAG,
+    attr_from_listing,
+    attr_from_metadata,
+    path_of_key,
+)
 from fs.metadata.paths import paths_above
-from fs.storage.base import HIDDEN, PlainDirectory
-from fs.storage.directory.tree import last_name
-from fs.storage.object_metadata import key_bytes, key_part, parse_metadata
+from fs.storage.base import HIDDEN, OWNER_KEY, ObjectInfo, ObjectStore, PlainDirectory, StoreRefused
+from fs.storage.directory.tree import last_name, parent_of
+from fs.storage.object_metadata import PREFIX, key_bytes, key_part, parse_metadata
 from fs.threads import for_each, run_in_thread
-from fs.types import ROOT_INO, InodeNumber
+from fs.types import ROOT_INO, Attr, InodeNumber
 from fs.upload.arrivals import Arrival, read_arrival
+from fs.upload.proof import head_or_none
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import ChangeNotices
 from replicator.etcd import Unavailable
@@ -47,6 +53,20 @@ class _Progress:
     left: deque[str] | None = None
     is_large: bool = False
     lock: trio.Lock = field(default_factory=trio.Lock)
+
+
+def _read(store: ObjectStore, key: str, root: Attr) -> Arrival | None:
+    """Like `read_arrival`, but a listing describes a file that cannot be opened. It must not hide the others."""
+    try:
+        return read_arrival(store, key, root)
+    except StoreRefused:
+        head_or_none(store, OWNER_KEY)  # raises if the store refuses all objects
+        page = store.list(parent_of(key), after=key[:-1])
+        if (listed := next((one for one in page.objects if one.key == key), None)) is None:
+            raise
+    info = ObjectInfo(*listed[:4], {PREFIX + "mode": "0600"})
+    attr = attr_from_listing(listed, (root.uid, root.gid), 0)
+    return Arrival(info, attr_from_metadata(attr, info, None), None)
 
 
 class DirectoryImport:
@@ -169,7 +189,7 @@ class DirectoryImport:
         arrivals: dict[str, Arrival] = {}
 
         async def read(key: str) -> None:
-            if new := await run_in_thread(read_arrival, store, key, root, abandon_on_cancel=True):
+            if new := await run_in_thread(_read, store, key, root, abandon_on_cancel=True):
                 arrivals[key] = new
 
         # Asked twice: the upload of a deletion can end during the read, and the job can create the name.

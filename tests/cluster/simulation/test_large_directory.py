@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from fs.storage import store_size
+from fs.storage.base import StoreRefused
 from fs.storage.directory.store import DirectoryStore
 from mount.system.run_dir import RunDir
 from replicator.uploads import directory_import
@@ -107,6 +108,36 @@ def test_names_that_cannot_be_imported_are_not_missing(top, link):
         assert await node.read("run/step_1/model") == b"run/step_1/model"
 
     play(top, story)
+
+
+@long
+@pytest.mark.parametrize("closed", ["run/notes", "run/old/"])
+def test_an_unreadable_entry_does_not_close_its_directory(top, monkeypatch, request, closed):
+    if closed.endswith("/"):
+        reason = "no listing describes a directory"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=OSError))
+
+    def head(store, key):
+        if key == closed:  # after `chmod 000`, for its owner
+            raise StoreRefused("Permission denied")
+        return DirectoryStore.head(store, key)
+
+    fill(top, ["run/config", "run/notes", "run/old/file"])
+    expected = contents(top)
+    monkeypatch.setattr(CountingStore, "head", head)
+
+    async def story(cluster, elected, node):
+        assert await node.read("run/config") == b"run/config"
+        assert await node.listdir("run") == ["config", "notes", "old/"]
+        assert (await node.stat("run/notes")).size == len("run/notes")
+        with trio.fail_after(60):
+            await node.umount()
+            await elected.umount()
+
+    before = (top / closed).stat()
+    play(top, story)
+    assert contents(top) == expected
+    assert (top / closed).stat().st_ctime_ns == before.st_ctime_ns
 
 
 @pytest.mark.parametrize("requests", [9, *(pytest.param(n, marks=long) for n in range(2, 30, 4))])
