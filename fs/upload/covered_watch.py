@@ -41,11 +41,15 @@ class CoveredWatch(StoreWatch):
         super().__init__(store, transfer, arrivals, check)
         self._book = book
         self._due: dict[str, None] = {}  # paths
+        self._due_files: dict[str, None] = {}  # known ones, of which a data loader has too many
         self._passes = 0
 
     def note(self, paths: Iterable[str]) -> None:
         """Lets the next passes compare paths with the store."""
-        self._due |= dict.fromkeys(itertools.islice(paths, max(0, MAX_DUE - len(self._due))))
+        for path in paths:
+            due = self._due_files if self._transfer.objects.get(path) else self._due
+            if len(due) < MAX_DUE:
+                due[path] = None
 
     async def compare(self, path: str) -> None:
         """Compares a path with the store now, if that is possible. Raises CkptfsError."""
@@ -62,9 +66,11 @@ class CoveredWatch(StoreWatch):
         self._watched.clear()
         if len(self._listed) > MAX_DUE:
             self._listed.clear()
-        paths = list(itertools.islice(self._due, 3 * WATCHED))
-        for path in paths:
-            del self._due[path]
+        paths = []
+        for due in (self._due, self._due_files):
+            for path in list(itertools.islice(due, 3 * WATCHED)):
+                paths.append(path)
+                del due[path]
         turn, rest = divmod(self._passes, SPARE_PASSES)
         spare = [] if rest else self._spare_keys(turn)
         return list(dict.fromkeys(["", *map(self._key_of, paths), *spare]))

@@ -2,13 +2,15 @@
 
 Invariants:
 - A path that the job keeps using is compared in the background. A call waits only if its path was not for STALE_S.
-- A node waits at most WAIT_S in every STALE_S, and never inside a checkpoint. So a slow store delays no save for long.
+- A node waits at most WAIT_S in every STALE_S, and never inside a new checkpoint. So a slow store delays no save much.
+- The files that a data loader opens crowd out no missing name and no listing.
 """
 
 from __future__ import annotations
 
 import itertools
 import stat
+import time
 
 import trio
 
@@ -86,10 +88,8 @@ class StoreLooks:
         elif core.open_files.has_writers(attr.ino):
             return False
         # rotation looks up old checkpoints, and a save looks for the names in a new one
-        is_in_checkpoint = (
-            self._book.group_of(path) if attr else prefix and self._book.group_of(prefix)
-        )
-        return await self._compare(path, may_wait=not is_in_checkpoint)
+        is_saving = self._book.group_of(path) if attr else self._is_new_checkpoint(parent, prefix)
+        return await self._compare(path, may_wait=not is_saving, seeks_names=attr is None)
 
     async def before_listing(self, directory: int) -> None:
         if (prefix := self._core.paths.prefix(directory)) is None:
@@ -98,12 +98,20 @@ class StoreLooks:
             return
         is_in_checkpoint = bool(prefix and self._book.group_of(prefix))
         is_current = not prefix or self._arrivals.is_unlisted(prefix)
-        await self._compare(path, may_wait=not (is_current or is_in_checkpoint))
+        may_wait = not (is_current or self._is_new_checkpoint(directory, prefix))
+        await self._compare(path, may_wait=may_wait, seeks_names=True)
         if self._core.settings.cluster and not is_in_checkpoint:
             # there, stat(2) after a listing causes no lookup
             for entry in self._core.index.children(directory, 0, WATCHED):
                 if not stat.S_ISDIR(entry.attr.mode):
                     self._send_later(prefix + key_part(entry.name))
+
+    def _is_new_checkpoint(self, directory: int, prefix: str) -> bool:
+        """An older one may have the results of an evaluation, which its rotation must remove too."""
+        if not (prefix and self._book.group_of(prefix)):
+            return False
+        attr = self._core.index.attr(directory)
+        return attr is None or time.time_ns() - attr.mtime_ns < STALE_S * 1e9
 
     def _is_watched(self, prefix: str) -> bool:
         """Returns whether the mount would know a name that the store has had in a directory for a while."""
@@ -119,11 +127,11 @@ class StoreLooks:
             self._asked_s.clear()
         self._asked_s[path] = trio.current_time()
 
-    def _send_later(self, path: str) -> None:
-        if len(self._unsent) < WATCHED:
+    def _send_later(self, path: str, *, seeks_names: bool = False) -> None:
+        if len(self._unsent) < (2 * WATCHED if seeks_names else WATCHED):
             self._unsent[path] = None
 
-    async def _compare(self, path: str, *, may_wait: bool) -> bool:
+    async def _compare(self, path: str, *, may_wait: bool, seeks_names: bool) -> bool:
         """Asks for a comparison. Returns whether it has waited for it."""
         began_s = trio.current_time()
         if began_s > self._period_s + STALE_S:
@@ -131,7 +139,7 @@ class StoreLooks:
         is_stale = self._age_s(path) >= STALE_S
         if self._nursery is None or not (may_wait and is_stale and self._waited_s < WAIT_S):
             self._note_asked(path)
-            self._send_later(path)
+            self._send_later(path, seeks_names=seeks_names)
             return False
         if (done := self._running.get(path)) is None:  # the ranks of a node share one answer
             done = self._running[path] = trio.Event()
