@@ -255,6 +255,13 @@ def test_errors_name_the_variable(variable: str, value: str, message: str) -> No
         load_all(None, {}, None, {variable: value})
 
 
+def test_a_job_passes_its_directory_on_to_the_job_that_it_submits():
+    assert (
+        load_all(None, {}, None, {"CKPTFS_DIR": "/run"}).settings
+        == load_all(None, {}, None, {}).settings
+    )
+
+
 def test_every_variable_works(tmp_path: Path) -> None:
     """The value of each variable is converted to the type of its setting."""
     defaults = Settings()
