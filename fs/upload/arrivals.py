@@ -10,12 +10,14 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import stat
 import time
 from typing import NamedTuple, Protocol
 
 import trio
 
+from fs.checkpoints.pointers import is_tracker, may_point, mentions
 from fs.errors import CkptfsError
 from fs.metadata.bucket_entries import (
     attr_from_listing,
@@ -168,6 +170,9 @@ class Arrivals:
         try:
             store, root = self._transfer.store, self._root()
             new = await run_in_thread(read_arrival, store, key, root, abandon_on_cancel=True)
+            if new is not None and is_tracker(key) and may_point(key, new.attr.size):
+                with contextlib.suppress(CkptfsError):
+                    await self._add_named(key, new)
             await publisher.differences.update()
             directory = self._directory_of(key)
             if directory is None or not self._is_at_rest(key, row):
@@ -186,6 +191,23 @@ class Arrivals:
                 del publisher.claimed[key]
             claim.set()
             publisher.review(key)
+
+    async def _add_named(self, key: str, tracker: Arrival) -> None:
+        """Adds the checkpoint that another job's `latest` names, so that it never comes after its tracker."""
+        store, prefix = self._transfer.store, parent_of(key)
+        directory = as_directory(store)
+        if directory is None or not directory.is_covered or self.is_unlisted(prefix):
+            return
+
+        def read() -> tuple[str, list[str]]:
+            data = tracker.target or store.read(key, tracker.attr.size)[0]
+            return bytes(data).decode(errors="replace"), list(directory.keys_in(prefix))
+
+        text, keys = await run_in_thread(read, abandon_on_cancel=True)
+        async for other in in_slices(keys):
+            group = self._publisher.schedule.book.group_of(other)
+            if group and group.entry == other.removesuffix("/") and mentions(key, text, group):
+                await self.add_all(await self.unknown_at(group.entry))
 
     def _is_at_rest(self, key: str, row: StoredObject | None) -> bool:
         publisher = self._publisher

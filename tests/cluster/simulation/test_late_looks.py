@@ -1,5 +1,6 @@
 """Another program changes a covered directory long before the job looks there."""
 
+import math
 import os
 import pickle
 import time
@@ -30,6 +31,19 @@ def test_job_finds_the_result_of_an_evaluation_in_its_checkpoint(play, tmp_path)
         fill(tmp_path, ["runs/z/step_2/eval.json"])
         await cluster.sleep(LATER_S)
         assert await look(node, "runs/z/step_2/eval.json")
+
+    play(story)
+
+
+def test_tracker_of_another_job_brings_its_checkpoint_and_no_later_one(play, tmp_path, monkeypatch):
+    async def story(cluster, node):
+        monkeypatch.setattr(covered_watch, "SETTLED_S", math.inf)
+        fill(tmp_path, ["step_2/model.pt", "step_3/model.pt"])
+        (tmp_path / "latest").write_text("step_2")
+        while "latest" not in await node.listdir(""):
+            await cluster.sleep(0.5)
+        assert await node.read("step_2/model.pt")
+        assert "step_3/" not in await node.listdir("")
 
     play(story)
 
