@@ -27,7 +27,7 @@ from mount.cli.output import (
     say_wrapped,
     size_text,
 )
-from mount.cli.plain.job import POLL_S, JobSight, JobWatch, read_job
+from mount.cli.plain.job import POLL_S, JobSight, JobWatch, has_direct_job, read_job
 from mount.cli.plain.places import NOT_ALL, plain_store, stores_below
 from mount.cli.plain.store import PlainStore
 from mount.protocol.job_notes import PULSE_S
@@ -99,7 +99,13 @@ def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> Non
     job, stored = store.job, "no complete save"
     if save := status.in_store:
         stored = f"{save.name}, {age_text(save.saved_ns)} ago, {size_text(status.size_bytes)}"
-    say_wrapped(f"{path}: {job.describe()}", "" if job.state in ("running", "ended") else "yellow")
+    text = job.describe()
+    if has_direct_job(store.root):
+        text = (
+            f"{text}; " * (job.state not in ("ended", "unknown"))
+            + "a job is running without a mount"
+        )
+    say_wrapped(f"{path}: {text}", "" if job.state in ("running", "ended") else "yellow")
     say_wrapped(f"in the store     {stored}")
     if job.state != "ended":
         say_wrapped(f"not stored then  {_pending_text(job, key)}")

@@ -15,10 +15,11 @@ from pathlib import Path
 from fs.checkpoints.judge import judge_file
 from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.errors import CkptfsError
+from fs.storage.directory.attributes import is_plain
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.output import say_remark
-from mount.cli.plain.job import POLL_S, JobWatch, read_job
+from mount.cli.plain.job import POLL_S, JobWatch, has_direct_job, read_job
 from mount.cli.plain.places import stores_below
 from mount.cli.plain.store import PlainStore
 from mount.protocol.answers import MAX_LISTED, UnsavedReport, WaitAnswer
@@ -94,6 +95,13 @@ class PlainWait:
 def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
     job, relative = store.job, store.relative(path)
     key, links = key_of(relative), _links_to(store, path)
+    # inside such a job, the wait would be for itself
+    if (
+        "CKPTFS_DIR" not in os.environ
+        and has_direct_job(store.root)
+        and _may_be_unfinished(store, relative)
+    ):
+        return [UnsavedReport(key, 0, 0, "incomplete", "a job without a mount may still write it")]
     state = "ended" if job.state == "unknown" and store.was_never_mounted() else job.state
     if state == "unknown":
         # NFS can fail the read of a claim that is just being renewed
@@ -124,6 +132,15 @@ def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
         return _unconfirmed(key, "it is not in the directory yet")
     problem = _problem_of(store, relative)
     return [UnsavedReport(key, 0, 0, "incomplete", problem)] if problem else []
+
+
+def _may_be_unfinished(store: PlainStore, relative: str) -> bool:
+    """Returns False for a complete numbered checkpoint, for an uploaded file, and for other directories."""
+    if not os.path.exists(path := store.local_path(relative)):
+        return store.job.state != "running"  # else that job may tell why
+    if (problem := _problem_of(store, relative)) is not None or not os.path.isfile(path):
+        return bool(problem)
+    return is_plain(store.objects.head(key_of(relative)).etag)
 
 
 def _links_to(store: PlainStore, path: str) -> list[str]:

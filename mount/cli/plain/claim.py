@@ -17,14 +17,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from fs.storage.base import HIDDEN
 from fs.storage.intents import finish_intents
 from fs.storage.ownership import JOB_RENEW_S, Owner, Ownership, release_ended
 from fs.storage.process import Process
 from mount.cli.output import say_error, say_warnings
-from mount.cli.plain.job import POLL_S, JobSight, JobWatch, read_job
+from mount.cli.plain.job import POLL_S, JobSight, JobWatch, read_job, read_marks
 from mount.cli.plain.store import PlainStore
-from mount.protocol.job_notes import PULSE, hidden_folder, read_note
+from mount.protocol.job_notes import PULSE, hidden_folder
 from mount.system.exit_status import EXIT_BUSY
 
 MARK_S = 12.0  # a job touches its mark twice in this time
@@ -36,20 +35,13 @@ class JobRuns(CkptfsError):
     exit_status = EXIT_BUSY
 
 
-def _marks(root: Path) -> set[tuple[str, int]]:
-    """Returns the marks of jobs with their times. Unlike a claim, they also show jobs that start or have no mount."""
-    with hidden_folder(root) as folder:
-        names = (name for name in os.listdir(root / HIDDEN) if name.startswith(("start.", "bare.")))
-        return {(name, read_note(folder, name, object)[1]) for name in names}
-
-
 def await_end(root: Path) -> JobSight:
     """Returns the records of the last owner, once it is certain that no job runs. Raises JobRuns, OSError."""
-    began_s, marks = time.monotonic(), _marks(root)
+    began_s, marks = time.monotonic(), read_marks(root)
     watch, has_told = JobWatch(read_job(root), began_s), False
     while True:
         has_claim = watch.job.state in ("running", "silent") and not watch.is_over
-        if (has_claim and watch.has_changed) or _marks(root) - marks:
+        if (has_claim and watch.has_changed) or read_marks(root) - marks:
             name = watch.job.name if has_claim and watch.job.pulse else "a job or a mount"
             raise JobRuns(f"{root}: {name} is running there; stop it, and try again")
         if not (has_claim or (marks and time.monotonic() < began_s + MARK_S)):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from fs.checkpoints.names import is_log
+from fs.storage.base import HIDDEN
 from fs.storage.ownership import EXPIRED_S, Owner
 from fs.storage.process import Process
 from mount.cli.calls import path_of
@@ -142,6 +143,21 @@ def read_job(store: Path) -> JobSight:
         if details and owner.process and owner.process.is_visible_from(Process.of(os.getpid())):
             has_died = not owner.process.is_running()
     return JobSight(owner, pulse, looked_ns, details, has_died)
+
+
+def read_marks(root: Path) -> set[tuple[str, int]]:
+    """Returns the marks of jobs with their times. Unlike a claim, they also show jobs that start or have no mount."""
+    with hidden_folder(root) as folder:
+        names = (name for name in os.listdir(root / HIDDEN) if name.startswith(("start.", "bare.")))
+        return {(name, read_note(folder, name, object)[1]) for name in names}
+
+
+def has_direct_job(root: Path) -> bool:
+    """Returns whether a job without a mount has recently given a sign of life. It reports no files."""
+    with contextlib.suppress(OSError):
+        times_ns = (at_ns for name, at_ns in read_marks(root) if name.startswith("bare."))
+        return any((_age_s(at_ns) or 0) < SILENT_S for at_ns in times_ns)
+    return False
 
 
 class JobWatch:

@@ -61,6 +61,14 @@ def test_job_without_a_mount_can_call_persist(site):
     in_batch_script(site, "save 1; ckptfs persist step_1").succeeds()
 
 
+def test_login_node_waits_for_the_file_of_a_job_without_a_mount(site):
+    srun(site, 2, "a", "echo 1 > stored")[0].succeeds()
+    script = """exec 5> weights; echo half >&5; unset CKPTFS_DIR; ckptfs status "$PWD"
+        ckptfs wait stored --timeout 0 && echo confirmed; ckptfs wait weights --timeout 0 || echo pending"""
+    output = in_batch_script(site, script).succeeds()
+    assert {"confirmed", "pending"} <= {*output.splitlines()} and "is running without" in output
+
+
 @known("a job without a mount does not report its open files")
 def test_wait_sees_the_open_file_of_a_job_without_a_mount(site):
     srun(site, 2, "a", "true")[0].succeeds()
