@@ -119,7 +119,9 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
 )
 @_option("--owner OWNER", "Owner of the root directory: USER, USER:GROUP or :GROUP.")
 @_option(
-    "--config FILE", "Configuration file (TOML).", "config_path",
+    "--config FILE",
+    "Configuration file (TOML).",
+    "config_path",
     # in a user namespace, access(2) refuses the descriptor in /proc that `ckptfs run` passes
     type=click.Path(path_type=Path, readable=False),
 )

@@ -71,7 +71,8 @@ def objects(store: Path) -> dict[str, bytes]:
         str(path.relative_to(store)): bytes(path.readlink())
         if path.is_symlink()
         else path.read_bytes()
-        for path in store.rglob("*")
+        for top, directories, files in os.walk(store)  # rglob fails if a directory moves
+        for path in (Path(top, name) for name in directories + files)
         if (path.is_symlink() or path.is_file()) and ".ckptfs" not in str(path.relative_to(store))
     }
 

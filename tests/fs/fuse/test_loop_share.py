@@ -41,7 +41,7 @@ def serve_writes(monkeypatch: pytest.MonkeyPatch, wanted_steps: int, step_s: flo
     )
 
     async def main() -> None:
-        def write(opcode: int, unique: int, request: memoryview) -> None:
+        def write(opcode: int, unique: int, request: memoryview, *, resent: bool) -> None:
             clock.jump(WRITE_S)
             done.writes += 1
             if done.writes == WRITES:
