@@ -237,7 +237,7 @@ class StoreTargets:
     async def is_replaceable(self, target: WholeSave) -> bool:
         is_uncut = self._schedule.uncut.issuperset(self._units_of(target).values())
         is_retained = self._differences.retention.is_used  # then each save is worth its upload
-        if self._transfer.caller.troubles:
+        if self._transfer.caller.troubles or self._transfer.is_failing():
             return False  # a round has taken it, and will try again
         return is_uncut and not is_retained and not await self.is_uploaded(target)
 
