@@ -8,7 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
 
 MIN_MARGIN_BYTES, MAX_MARGIN_BYTES = 64 << 20, 1 << 30
@@ -20,12 +20,16 @@ Cause = Literal["size", "filesystem", "cgroup", "node"]
 
 
 class Pool(NamedTuple):
-    """Memory of which the arena is a part. *gives_way*: other programs come before uploaded files."""
+    """Memory of which the arena is a part. *gives_way*: other programs come before uploaded files.
+
+    *cached_bytes*: the part of *free_bytes* that a cgroup has reported as page cache.
+    """
 
     cause: Cause
     total_bytes: int
     free_bytes: int
     gives_way: bool = True
+    cached_bytes: int = 0
 
 
 class Room(NamedTuple):
@@ -34,6 +38,25 @@ class Room(NamedTuple):
     size_bytes: int
     cache_bytes: int
     cause: Cause
+
+
+class CacheLag:
+    """A cgroup's count of its page cache can be seconds old. Files that have displaced that cache would look free."""
+
+    def __init__(self) -> None:
+        self._first: dict[
+            int, tuple[Pool, int]
+        ] = {}  # by position: with the arena's use when its count was new
+
+    def correct(self, pools: Iterable[Pool], used_bytes: int) -> Iterator[Pool]:
+        """Yields the pools without the growth of the arena that has cost them nothing since their last count."""
+        for position, pool in enumerate(pools):
+            old, old_bytes = self._first.setdefault(position, (pool, used_bytes))
+            if old.cached_bytes != pool.cached_bytes or used_bytes <= old_bytes:
+                old, old_bytes = self._first[position] = pool, used_bytes
+            unseen_bytes = used_bytes - old_bytes - max(0, old.free_bytes - pool.free_bytes)
+            displaced_bytes = max(0, min(unseen_bytes, pool.cached_bytes, pool.free_bytes))
+            yield pool._replace(free_bytes=pool.free_bytes - displaced_bytes)
 
 
 def room_in(pools: Iterable[Pool], limit_bytes: int, used_bytes: int) -> Room:

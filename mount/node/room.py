@@ -42,7 +42,14 @@ class Pools:
                     pools.append(Pool("filesystem", total_bytes, free_bytes, self._gives_way))
         if self._gives_way:
             for limit in self._cgroups.limits():
-                pools.append(Pool("cgroup", limit.limit_bytes, limit.free_bytes))
+                pools.append(
+                    Pool(
+                        "cgroup",
+                        limit.limit_bytes,
+                        limit.free_bytes,
+                        cached_bytes=limit.reclaimable_bytes,
+                    )
+                )
         if self._is_job and (node := memory.meminfo()):
             pools.append(Pool("node", node["MemTotal"], node["MemAvailable"]))
         return pools

@@ -14,7 +14,7 @@ from fs.cache.admission import Admission
 from fs.cache.arena import Arena
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOwner
-from fs.cache.room import Pool, room_in
+from fs.cache.room import CacheLag, Pool, room_in
 from mount.config.settings import Settings
 from mount.node.room import Pools
 from mount.system import memory
@@ -38,6 +38,17 @@ def test_room_fits_into_each_pool_whatever_the_arena_uses():
         assert room.size_bytes >= min(limit, least - 1024 * MIB)
         assert room.cache_bytes <= least * 3 // 4 + 1
         assert (room.cause == "size") == (room.size_bytes == limit)
+
+
+@pytest.mark.parametrize("counted_every_mib", [10, 70, 1000])
+def test_files_that_displace_page_cache_gain_no_room_from_its_old_count(counted_every_mib):
+    lag = CacheLag()
+    for used_mib in range(0, 300, 10):
+        if not used_mib % counted_every_mib:
+            cached = min(250, 300 - used_mib) * MIB
+        pool = Pool("cgroup", 768 * MIB, max(0, 50 - used_mib) * MIB + cached, cached_bytes=cached)
+        room = room_in(lag.correct([pool], used_mib * MIB), 512 * MIB, used_mib * MIB)
+        assert room.size_bytes == (300 - 64) * MIB
 
 
 @pytest.mark.parametrize(
