@@ -10,6 +10,8 @@ import subprocess
 import pytest
 import trio
 
+from fs.checkpoints.records import replace
+from fs.checkpoints.saves import SaveHistory
 from fs.storage.base import HIDDEN, OWNER_KEY, StoreError
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
@@ -201,7 +203,14 @@ def test_a_full_store_loses_its_checkpoint_only_if_the_job_deletes_first(tmp_pat
     assert list(files_of(mortal.store)) == ["step_2.pt" if deletes_first else "step_1.pt"]
 
 
-def test_a_new_keeper_of_a_full_store_keeps_its_checkpoint(tmp_path):
+def test_a_new_keeper_of_a_full_store_keeps_its_checkpoint(tmp_path, monkeypatch):
+    adopt = SaveHistory.adopt
+
+    def without_habits(history, checkpoints, now_ns):
+        adopt(history, [replace(one, habit=type(one.habit)()) for one in checkpoints], now_ns)
+
+    monkeypatch.setattr(SaveHistory, "adopt", without_habits)
+
     async def story(node, mortal):
         async with node.running():
             await play(node, "step_1.pt", files := {})
