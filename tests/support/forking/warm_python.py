@@ -14,6 +14,7 @@ import gc
 import importlib
 import json
 import os
+import resource
 import runpy
 import signal
 import socket
@@ -23,7 +24,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from multiprocessing import connection
 from pathlib import Path
-from typing import IO, NoReturn
+from typing import IO, Any, NoReturn
 
 REPO_ROOT = Path(__file__).resolve().parents[3]
 MESSAGE_BYTES = 1 << 20
@@ -51,6 +52,7 @@ class Script:
         self.returncode: int | None = None
         self._link, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         message = {"arguments": arguments, "env": dict(env), "cwd": os.fspath(cwd)}
+        message["inherited"] = _inherited()
         with theirs:
             fds = [theirs.fileno(), stdout.fileno(), stderr.fileno()]
             socket.send_fds(_server(server), [json.dumps(message).encode()], fds)
@@ -73,6 +75,24 @@ class Script:
             self.returncode = int(self._link.recv(100))
             self._link.close()
         return self.returncode
+
+
+def _inherited() -> dict[str, Any]:
+    """Returns what a child would inherit now. A server has the state of the test that started it."""
+    status = Path("/proc/self/status").read_text()  # os.umask() would change it for other threads
+    limits = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
+    return {
+        "umask": int(status.split("Umask:")[1].split()[0], 8),
+        "cores": list(os.sched_getaffinity(0)),
+        "limits": [(number, resource.getrlimit(number)) for number in limits],
+    }
+
+
+def _inherit(umask: int, cores: list[int], limits: list[tuple[int, tuple[int, int]]]) -> None:
+    os.umask(umask)
+    os.sched_setaffinity(0, cores)
+    for number, values in limits:
+        resource.setrlimit(number, values)
 
 
 @functools.cache
@@ -126,6 +146,7 @@ def _serve(requests: socket.socket) -> bool:
         os.write(link, b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
         os._exit(0)
     os.setsid()
+    _inherit(**request["inherited"])
     os.write(link, b"%d" % os.getpid())
     os.close(link)
     for number, output in enumerate(outputs, 1):
