@@ -263,6 +263,7 @@ run_pytest() {
 install_packages
 update_venv
 PATH=$venv/bin:$PATH
+python -m fs.fuse.library
 
 if [[ $EUID == 0 ]]; then
     python -c 'from tests.support import harness; harness.close_stale()'

@@ -32,7 +32,7 @@ from typing import Any
 from fs.errors import CkptfsError
 from fs.syscalls import PR_SET_PDEATHSIG, libc
 from mount.cli.output import say_error
-from mount.system import forks, isolated
+from mount.system import forks, isolated, preload
 
 STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
 WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these before the time limit
@@ -60,13 +60,18 @@ class JobError(CkptfsError):
         self.exit_status = exit_status
 
 
-def leave_fakeroot() -> None:
-    """Starts this program again if libfakeroot falsifies users and modes, as in `apptainer --fakeroot`."""
-    libraries = os.environ.get("LD_PRELOAD", "").replace(":", " ").split()
+def leave_preloads() -> None:
+    """Starts this program again if it has a preloaded library that the daemons must not inherit.
+
+    libfakeroot falsifies users and modes, as in `apptainer --fakeroot`. Our own is that of another job.
+    """
+    env = preload.without_library(os.environ)
+    libraries = env.get("LD_PRELOAD", "").replace(":", " ").split()
     others = [library for library in libraries if "libfakeroot" not in library]
     if others != libraries:
-        changes = {"LD_PRELOAD": ":".join(others), SAVED_PRELOAD: os.environ["LD_PRELOAD"]}
-        os.execve(sys.executable, sys.orig_argv, os.environ | changes | {"PATH": _callers_path()})
+        env |= {"LD_PRELOAD": ":".join(others), SAVED_PRELOAD: env["LD_PRELOAD"]}
+    if env != dict(os.environ):
+        os.execve(sys.executable, sys.orig_argv, env | {"PATH": _callers_path()})
 
 
 class _LossyOutput(io.FileIO):
@@ -224,6 +229,8 @@ class UserCommand:
         env = os.environ | {"PATH": _with_ckptfs(_callers_path())} | variables
         if SAVED_PRELOAD in env:
             env["LD_PRELOAD"] = env.pop(SAVED_PRELOAD)
+        if preload.ARENA_VARIABLE in variables:
+            env = preload.with_library(env)
         try:
             self._process = subprocess.Popen(
                 arguments,

@@ -37,14 +37,19 @@ from mount.launcher.job.task_link import (
     Terminate,
 )
 from mount.launcher.job.view import JobView
-from mount.system import namespaces
+from mount.system import namespaces, preload
 
 POLL_S = 0.2
 LOST = "the process that has this node's mount was killed; start the job again"
 
 
 def run_task(
-    tasks: NodeTasks, mount_key: object, command: Sequence[str], serve: Callable[[TaskGroup], int]
+    tasks: NodeTasks,
+    mount_key: object,
+    command: Sequence[str],
+    serve: Callable[[TaskGroup], int],
+    *,
+    preloads: bool,
 ) -> int:
     """Returns the exit status. Tasks with equal *mount_key* share a process that calls *serve*. Raises CkptfsError."""
     processes.block_signals()
@@ -67,7 +72,8 @@ def run_task(
             order, fds = task_link.receive(link)
             if isinstance(order, Start):
                 named = dict(zip(order.fds, fds, strict=True))
-                return _await_exit(link, _run_command(link, command, order, named))
+                status = _run_command(link, command, order, named, preloads=preloads)
+                return _await_exit(link, status)
             if isinstance(order, Bare):
                 return run_bare(command, os.fsdecode(order.directory))
             if isinstance(order, Exit):
@@ -100,18 +106,24 @@ def run_bare(
 
 
 def _run_command(
-    link: socket.socket, arguments: Sequence[str], start: Start, fds: dict[str, int]
+    link: socket.socket,
+    arguments: Sequence[str],
+    start: Start,
+    fds: dict[str, int],
+    *,
+    preloads: bool,
 ) -> int:
     """Returns the exit status of the command. Raises JobError if the node process ends first."""
-    mountpoint, directory = (
-        Path(os.fsdecode(path)) for path in (start.mountpoint, start.directory)
+    mountpoint, directory, arena = (
+        Path(os.fsdecode(path)) for path in (start.mountpoint, start.directory, start.arena)
     )
+    lane = preload.lane_variables(arena, start.device) if preloads else {}
     with contextlib.closing(JobView(None if directory == mountpoint else directory)) as view:
         try:
             with tether.passed_on(fds.get("tether")):
                 command = processes.UserCommand(
                     arguments,
-                    {processes.VARIABLE: str(directory)},
+                    {processes.VARIABLE: str(directory), **lane},
                     partial(view.prepare_task, mountpoint, start.device, fds),
                 )
         except processes.JobError as error:

@@ -102,7 +102,8 @@ class TaskCommands:
             if not task.is_started and task.status is None:
                 with self._view.copied_mount(path) as copy:
                     fds, directory = self._fds | copy, bytes(self._options.directory)
-                    order = Start(bytes(path), directory, path.stat().st_dev, list(fds))
+                    arena = bytes(self._mount.run.arena)
+                    order = Start(bytes(path), directory, path.stat().st_dev, list(fds), arena)
                     self._group.start(task, order, fds.values())
 
     def _release_failed(self) -> None:

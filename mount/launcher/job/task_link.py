@@ -47,6 +47,7 @@ class Start(msgspec.Struct, tag=True):
     directory: bytes
     device: int
     fds: list[str]
+    arena: bytes
 
 
 class Bare(msgspec.Struct, tag=True):
