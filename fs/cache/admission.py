@@ -215,6 +215,16 @@ class Admission:
             self._reserved_bytes += size  # the writer may now be expected to write as much again
         return True
 
+    def give_back(self, ino: int, unused_bytes: int) -> None:
+        """Ends a reservation for later writes."""
+        self._free_bytes += unused_bytes
+        if (writer := self._writers.get(ino)) is not None:
+            writer.written = self._arena.allocated_bytes(ino)
+
+    def free_bytes(self) -> int:
+        self._refresh()
+        return max(0, self._free_bytes)
+
     def _try_reserve_on_disk(self, ino: int, size: int) -> bool:
         disk, file = self._arena.disk, self._arena.places.file_of(data_name(ino))
         if disk is None or file is None:

@@ -1,4 +1,4 @@
-"""Records which files are written in the plain lane, and why."""
+"""Records which files are written in the plain lane, and why, and what the direct lane does beside it."""
 
 from __future__ import annotations
 
@@ -45,3 +45,34 @@ class PlainWriters:
         """Counts the inodes *writing* by lane."""
         plain = Counter(self._reasons[ino] for ino in writing if ino in self._reasons)
         return LaneCounts(open=len(writing), plain=dict(plain), plain_total=dict(self._total))
+
+
+class DirectCopies:
+    """The copies that programs make themselves (fs.fuse.direct). This base class has none."""
+
+    def take_back(self, ino: int) -> None:
+        """Ends the present permits of a file."""
+
+    def take_space_back(self) -> None:
+        """Ends all permits for writing."""
+
+    def end_writes(self, ino: int) -> None:
+        """Leaves all further writes of an open file to the worker."""
+
+    def forget(self, ino: int) -> None:
+        """Notes the last close of a file."""
+
+    def reserved_bytes(self) -> int:
+        return 0
+
+    def has_written(self, ino: int) -> bool:
+        """Returns whether an open file has had a permit for writing."""
+        return False
+
+    def was_overtaken(self, ino: int) -> bool:
+        """Returns whether a permit has ended during a copy, whose rest may change neither size nor mtime."""
+        return False
+
+    def is_copying(self, ino: int) -> bool:
+        """Returns whether such a copy can still arrive."""
+        return False

@@ -100,7 +100,7 @@ class DataRequests:
                 return self._write(unique, request)
             self._note_reader(opcode, protocol.fh_of(request))
             if opcode in (protocol.READ, protocol.LSEEK) and self._is_on_disk(request):
-                self._block(self._read_disk, unique, request, opcode)
+                self.block(self._read_disk, unique, request, opcode)
                 return False
             if opcode == protocol.READ:
                 self._read(unique, request)
@@ -109,7 +109,7 @@ class DataRequests:
                     self._reply(unique, _seek(request, fd))
             else:
                 is_copy = opcode == protocol.COPY_FILE_RANGE
-                self._block(self._copy if is_copy else self._fallocate, unique, request)
+                self.block(self._copy if is_copy else self._fallocate, unique, request)
                 return False
         except OSError as error:
             self._fail(unique, error)
@@ -148,14 +148,14 @@ class DataRequests:
             # COPY_FILE_RANGE: the kernel then copies by reading and writing
             raise OSError(errno.EOPNOTSUPP, "copy_file_range needs the contents in the arena")
         elif attr.cached and self._is_on_disk(request):
-            self._block(self._read_disk, unique, request, opcode)
+            self.block(self._read_disk, unique, request, opcode)
             return False
         elif attr.cached:
             self._read(unique, request)
         elif (found := fetcher.cached_range(attr.ino, offset, size)) is not None:
             self._send_bytes(unique, found.fd, offset, found.length)
         else:
-            self._block(self._fetch, unique, request)
+            self.block(self._fetch, unique, request)
             return False
         return True
 
@@ -178,6 +178,7 @@ class DataRequests:
         except OSError:
             return False
         if permit is not None:
+            self._arena.direct.end_writes(ino)  # it would not see the requests of threads
             if self._cache is not None and not fh & FH_CACHED:
                 permit.on_read = partial(self._cache.loads.note_read, ino)
             self.permits.add(opcode, fh, permit)
@@ -278,7 +279,7 @@ class DataRequests:
             may_wait = self._is_on_disk(request) or not admission.exceeds_arena(ino, size - done)
             if may_wait and self._blocked_bytes + len(request) <= MAX_BLOCKED_BYTES:
                 self._blocked_bytes += len(request)
-                self._block(self._write_later, unique, request, done)
+                self.block(self._write_later, unique, request, done)
                 return False
             admission.log_refusal(ino, size)
         self._reply_written(unique, request, done)
@@ -425,7 +426,7 @@ class DataRequests:
 
     # tasks and replies
 
-    def _block(
+    def block(
         self,
         action: Callable[..., Awaitable[None]],
         unique: int,

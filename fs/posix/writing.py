@@ -4,6 +4,7 @@ An open for writing usually ends with the kernel's release. The exceptions are:
 
     writer                                ends
     a mapping, with passthrough           when the kernel grants a read lease; the release has come at close(2)
+    a late copy of the direct lane        like a mapping; another thread has closed the file during a write
     an open whose release has failed      when a retry succeeds; the kernel does not repeat it
     a descriptor from an earlier mount    at its close, or `QUIET_NS` after a change: a dead mount hides the close
     children with an inherited descriptor when /proc shows that the openers are done; a change begins it anew
@@ -215,7 +216,10 @@ class Writing:
 
     def _may_be_mapped(self, ino: int) -> bool:
         """Returns whether one writer is left, and the kernel would not delay its release for a mapping."""
-        if self._open_files.count_writers(ino) != 1 or not self._open_files.may_hide_stores(ino):
+        open_files = self._open_files
+        if open_files.count_writers(ino) != 1:
+            return False
+        if not (open_files.may_hide_stores(ino) or open_files.arena.direct.is_copying(ino)):
             return False
         current = self._index.current_attr(ino)
         return current is not None and current.nlink > 0
@@ -354,6 +358,8 @@ class Writing:
         if self._openers.get(ino) is not file or not open_files.has_writers(ino):
             return False
         if ino in open_files.logs or ino in open_files.mapped or open_files.has_holes(ino):
+            return False
+        if open_files.arena.direct.is_copying(ino):
             return False
         now = open_files.stamp(ino)
         return now is not None and now.size > 0 and now == file.closed_as
