@@ -122,12 +122,19 @@ class OwnCgroups:
 
     def __init__(self) -> None:
         self._limited: list[str] = []
+        self._inner: list[str] = []  # those without a limit, below one
         self._search_s = float("-inf")
 
     def limits(self) -> list[CgroupLimit]:
         if time.monotonic() >= self._search_s:
             self._search_s = time.monotonic() + SEARCH_S
             self._limited = [limit.path for limit in cgroup_limits()]
+            above = tuple(f"{path}/" for path in self._limited)
+            inner = (path for path in _cgroup_directories() if path.startswith(above))
+            self._inner = [path for path in inner if path not in self._limited]
+        # Linux can withhold a cgroup's changes from the counts above it for two seconds, unless its own are read.
+        for path in self._inner:
+            _read(f"{path}/memory.stat")
         return list(filter(None, map(_limit_of, self._limited)))
 
 

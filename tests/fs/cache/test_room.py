@@ -81,6 +81,16 @@ def test_size_follows_the_limit_of_an_ancestor(tmp_path, monkeypatch, limit, usa
     arena.close()
 
 
+def test_counts_below_a_limit_are_read_before_its_own(tmp_path, monkeypatch):
+    (tmp_path / "memory.max").write_text(str(MIB))
+    cgroups = [tmp_path / "step/task", tmp_path / "step", tmp_path, tmp_path.parent]
+    monkeypatch.setattr(memory, "_cgroup_directories", lambda: map(str, cgroups))
+    monkeypatch.setattr(memory, "_read", read := MagicMock(wraps=memory._read))
+    assert len(memory.OwnCgroups().limits()) == 1
+    counts = [call.args[0] for call in read.call_args_list if call.args[0].endswith(".stat")]
+    assert counts[-3:] == [f"{path}/memory.stat" for path in cgroups[:3]]
+
+
 def test_write_that_fails_despite_free_space_ends_at_its_deadline(tmp_path):
     """A quota on /dev/shm refuses writes although statvfs reports space."""
     arena = Arena(tmp_path, size_bytes=64 * MIB)
