@@ -76,6 +76,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):  # one of several processes
+        harness.separate_mounts()
     if config.getoption("--long"):
         os.environ[LONG_VARIABLE] = "1"
     if not config.getoption("--hypothesis-profile"):
@@ -181,12 +183,13 @@ def _skip_if(reason: str | None) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _nothing_left() -> Iterator[None]:
+def _nothing_left(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Removes all mounts, processes and directories at the end of the session. Fails if a test left a mount."""
     harness.close_stale()
     yield
     left = harness.close_all()
     assert not left, f"mounts left by tests (now detached): {left}"
+    assert not harness.mounts_under(tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture(scope="session", params=harness.LANES)

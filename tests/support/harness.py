@@ -40,6 +40,7 @@ LANES = ("passthrough", "plain")
 LANE_ARGS = {"passthrough": ("--require-passthrough",), "plain": ("--force-plain",)}
 BASE_PREFIX = "cfs-"
 MNT_DETACH = 2
+CLONE_NEWNS = 0x20000
 UMOUNT_S = 15.0  # then the daemons of a test that has ended are killed
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -60,6 +61,14 @@ def session_base() -> Path:
         # tests act as other users below this directory; only the private state inside is closed to them
         _session_base.chmod(0o755)
     return _session_base
+
+
+def separate_mounts() -> None:
+    """Hides this process's later mounts from other test processes, if it may. Call it in the main thread.
+
+    The command of `ckptfs run --over` has copies of all mounts that it sees, and `ckptfs umount` waits for their end.
+    """
+    _libc.unshare(CLONE_NEWNS)
 
 
 def in_ci() -> bool:
