@@ -95,8 +95,9 @@ def test_next_job_sees_what_the_user_has_made(site, pending, work):
 
 def test_batch_script_costs_no_pending_save(site):
     site.config.write_text(HOURLY)
+    # The logs come last, because they are uploaded again after 20 s whatever the rule says.
     before = (
-        f"echo a | tee train.log open.log gone.log; {UPLOADED}; echo 1 | tee args.json cold.json"
+        f"{UPLOADED}; echo a | tee train.log open.log gone.log; echo 1 | tee args.json cold.json"
     )
     before += "; ckptfs persist .; ckptfs wait .; ckptfs evict cold.json"
     pending = "save 4; echo b | tee -a train.log gone.log new.json"
