@@ -1,9 +1,7 @@
 """After the loss of all nodes, a new mount follows the manifests in the object store."""
 
-import glob
 import os
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -20,6 +18,7 @@ from tests.cluster.recovery.jobs import (
 from tests.support.harness import Mount
 from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
+from tests.support.walking import stored_files
 
 
 @pytest.fixture
@@ -36,12 +35,8 @@ def wait_for_first_ranks(mount, store, step):
     mount.cli("persist", str(mount.path))  # only a forced cut has half a save
 
     def count():
-        files = [
-            path
-            for job in JOBS
-            for path in glob.glob(f"{store}/{job.name}/**/*_0.pt", recursive=True)
-        ]
-        return sum(Path(path).read_bytes() == weights(step, 0) for path in files)
+        files = [file for job in JOBS for file in stored_files(store / job.name).items()]
+        return sum(key.endswith("_0.pt") and data == weights(step, 0) for key, data in files)
 
     wait_until(lambda: count() == len(UNDONE), "the upload of half a save")
 

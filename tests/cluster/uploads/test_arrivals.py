@@ -12,6 +12,7 @@ import pytest
 from tests.fs.storage.conftest import credentials as credentials
 from tests.fs.storage.lib import listed, s3_store
 from tests.support.waiting import DEADLINE, wait_until
+from tests.support.walking import paths_below
 
 
 def start(nodes, make_mount, count, *options):
@@ -34,8 +35,7 @@ def tree_of(top):
             path.lstat().st_mode,
             os.readlink(path) if path.is_symlink() else path.is_file() and path.stat().st_size,
         )
-        for path in top.rglob("*")
-        if ".ckptfs-tier" not in path.parts
+        for path in paths_below(top, without=".ckptfs-tier")
     }
 
 

@@ -29,6 +29,7 @@ from tests.support.disk import is_held
 from tests.support.harness import Mount
 from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
+from tests.support.walking import stored_files
 
 MIB = 1 << 20
 
@@ -67,14 +68,7 @@ def leader_of(mount: Mount) -> str:
 
 def objects(store: Path) -> dict[str, bytes]:
     """Returns the contents of all objects by key."""
-    return {
-        str(path.relative_to(store)): bytes(path.readlink())
-        if path.is_symlink()
-        else path.read_bytes()
-        for top, directories, files in os.walk(store)  # rglob fails if a directory moves
-        for path in (Path(top, name) for name in directories + files)
-        if (path.is_symlink() or path.is_file()) and ".ckptfs" not in str(path.relative_to(store))
-    }
+    return stored_files(store)
 
 
 def test_files_of_all_nodes_become_durable(nodes: NodeMaker, store: Path) -> None:

@@ -13,6 +13,7 @@ from tests.support import harness
 from tests.support.forking.warm_python import Script
 from tests.support.harness import Mount
 from tests.support.waiting import PROGRAM_S, wait_until
+from tests.support.walking import paths_below
 
 
 def without_routine(output: str) -> str:
@@ -160,11 +161,11 @@ class JobSite:
 
     def leftovers(self) -> list[object]:
         """Returns the mounts, processes and files that jobs have left on the nodes, in the home and on the board."""
-        left: list[object] = [path for path in self.home.rglob("*") if path.is_file()]
-        left += self.board.glob("*")
+        left: list[object] = [path for path in paths_below(self.home) if path.is_file()]
+        left += paths_below(self.board)
         for node in self.nodes.values():
             left += [*harness.mounts_under(node.base), *node.pids()]
-            left += [path for path in node.run_dir.rglob("*") if path.is_file()]
+            left += [path for path in paths_below(node.run_dir) if path.is_file()]
         return left
 
     def close(self) -> None:

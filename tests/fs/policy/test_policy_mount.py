@@ -15,6 +15,7 @@ import pytest
 from tests.support.disk import Disk, MakeMount, durable_mount
 from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
+from tests.support.walking import stored_files
 
 RULES = """
 [[rules]]
@@ -48,9 +49,7 @@ def save(directory: Path, data: bytes = b"weights") -> None:
 
 
 def stored(disk: Disk, under: str = "") -> list[str]:
-    base = disk.path / under
-    found = (path for path in base.rglob("*.pt") if ".ckptfs" not in str(path))
-    return sorted(str(path.relative_to(base)) for path in found)
+    return sorted(key for key in stored_files(disk.path / under) if key.endswith(".pt"))
 
 
 def settled(mount: Mount, path: str) -> None:

@@ -30,6 +30,7 @@ from tests.support.harness import Mount, pid_alive
 from tests.support.services.rgw import Rgw
 from tests.support.tiers import by_tier
 from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.walking import paths_below
 from tests.support.workloads import seeds, training_story
 from tests.support.workloads.training_story import Story, check_bucket
 
@@ -61,14 +62,14 @@ class Directory:
 
     def objects(self) -> dict[str, bytes]:
         found = {}
-        for path in self.root.rglob("*"):
+        for path in paths_below(self.root, without=".ckptfs"):
             key = str(path.relative_to(self.root))
             if ".ckptfs" not in key and path.is_file():
                 found[key] = path.read_bytes()
         return found
 
     def uploads(self) -> list[str]:
-        return [str(path) for path in self.root.glob(".ckptfs*/uploads/*")]
+        return [str(path) for path in self.root.glob(".ckptfs-tier/uploads/*")]
 
 
 class S3:
