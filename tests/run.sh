@@ -24,6 +24,8 @@ timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
 unset CKPTFS_TEST_TIMEOUT_S # ckptfs would take it for a misspelt setting
 needs=all
 for argument in "$@"; do [[ $argument != --quick ]] || needs=quick; done
+is_long=
+for argument in "$@"; do [[ $argument != --long ]] || is_long=yes; done
 apart= # a run apart from the default suite: a package in tests/deploy
 if [[ ${1:-} == --platforms || ${1:-} == --kubernetes ]]; then apart=${1#--}; shift; fi
 export PIP_DISABLE_PIP_VERSION_CHECK=1
@@ -84,6 +86,10 @@ LIST
     # Ubuntu has Chromium only as a snap, which cannot read the files of tests.
     if [[ $needs == all ]] && ! command -v chromium google-chrome >/dev/null && grep -qsx ID=debian /etc/os-release; then
         echo chromium
+    fi
+    if [[ -n $is_long ]]; then
+        command -v musl-gcc >/dev/null || echo musl-tools
+        compgen -G '/usr/lib/*/libjemalloc.so.2' >/dev/null || echo libjemalloc2
     fi
     if [[ $apart == kubernetes ]]; then
         for command in containerd runc debootstrap curl; do command -v $command >/dev/null || echo $command; done

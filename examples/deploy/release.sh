@@ -8,8 +8,8 @@
 #   dist/wheels                               ckptfs alone, for pip
 #   dist/SHA256SUMS
 #
-# Replaces these files. Needs a network, micromamba and binutils; for the packages, dpkg-deb and rpmbuild. As root,
-# installs missing tools with apt. The libraries from PyPI have the versions of requirements-test.lock.
+# Replaces these files. Needs a network, micromamba, gcc and binutils; for the packages, dpkg-deb and rpmbuild. As
+# root, installs missing tools with apt. The libraries from PyPI have the versions of requirements-test.lock.
 set -euo pipefail
 shopt -s inherit_errexit 2>/dev/null || true # bash 4.4
 
@@ -37,12 +37,13 @@ description=" ckptfs saves at the speed of RAM, and copies each file to another 
 
 install_build_tools() {
     has "$micromamba" || die "micromamba is not in PATH; install it, which needs no root: https://mamba.readthedocs.io"
-    if [[ $EUID == 0 ]] && has apt-get && ! { has objdump && has rpmbuild; }; then
-        say "installing binutils and rpm"
+    if [[ $EUID == 0 ]] && has apt-get && ! { has cc && has objdump && has rpmbuild; }; then
+        say "installing gcc, binutils and rpm"
         apt-get update -qq
-        DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends binutils rpm
+        DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends gcc libc6-dev binutils rpm
     fi
     has objdump || die "objdump is not in PATH; install binutils"
+    has "${CC:-cc}" || die "${CC:-cc} is not in PATH; install gcc"
 }
 
 # Runs a command, and shows its output only if it fails.
@@ -62,8 +63,10 @@ install_libraries() {
     local install=(conda_python -m pip install --no-compile --target "$tree/lib/python$python/site-packages")
     mkdir "$work/source" # a build in the checkout would include stale files of earlier builds
     cp -r pyproject.toml setup.py README.md LICENSE fs replicator mount "$work/source"
-    quietly conda_python -m pip wheel --no-deps -w "$dist/wheels" "$work/source"
+    quietly conda_python "$work/source/fs/fuse/library.py" # pip would go on after a warning, or without the library
+    quietly conda_python -m pip wheel --no-deps -C "--build-option=--plat-name=$wheel_platform" -w "$dist/wheels" "$work/source"
     quietly "${install[@]}" --no-deps "$dist"/wheels/*.whl
+    quietly ls "$tree/lib/python$python/site-packages/ckptfs/fs/fuse/libckptfs-direct.so"
     conda_python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
         <pyproject.toml | grep -v ^pyfuse3 >"$work/requirements"
     quietly "${install[@]}" --platform "$wheel_platform" --only-binary :all: -c requirements-test.lock -r "$work/requirements"

@@ -17,6 +17,7 @@ import click
 import msgspec
 
 from fs.errors import CkptfsError
+from fs.fuse.library import LIBRARY
 from mount.cli.output import (
     coloured,
     json_option,
@@ -36,7 +37,7 @@ from mount.doctor.disk import check_disk
 from mount.doctor.etcd import check_etcd, check_etcd_program
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.doctor.libraries import check_libraries
-from mount.system import disk_dir, fuse_device, logind, memory, mounts, namespaces, run_dir
+from mount.system import disk_dir, fuse_device, logind, memory, mounts, namespaces, preload, run_dir
 
 HOST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number
 HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
@@ -80,6 +81,15 @@ def check_passthrough() -> list[DoctorFinding]:
         except OSError as failure:
             error = f"{failure.filename or 'test mount'}: {failure.strerror}"
     return [doctor_rules.judge_passthrough(version, admin, error)]
+
+
+def check_direct_lane() -> list[DoctorFinding]:
+    """Checks the library that `ckptfs run` preloads."""
+    if (problem := preload.library_problem(LIBRARY)) is None:
+        return [ok("direct lane", f"without passthrough, `ckptfs run` preloads {LIBRARY}")]
+    cause, remedy = problem
+    found = f"{LIBRARY} {cause}: without passthrough, jobs use the slower plain lane"
+    return [warn("direct lane", found, remedy)]
 
 
 def check_privileges() -> list[DoctorFinding]:
@@ -233,6 +243,7 @@ CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_device,
     check_privileges,
     check_passthrough,
+    check_direct_lane,
     check_huge_tmpfs,
     check_job_crashes,
     check_memory,

@@ -115,11 +115,13 @@ def judge_privileges(
         if refusal is not None:
             advice = f"{refusal.remedy}; or mount with {other}"
             return [fail(name, f"cannot mount: {obstacle}, and {refusal.cause}", advice)]
-        found = f"{obstacle}: only `ckptfs run` can mount, in a user namespace and the plain lane"
+        found = (
+            f"{obstacle}: only `ckptfs run` can mount, in a user namespace and without passthrough"
+        )
         return [warn(name, found, f"`ckptfs mount` needs {other}")]
     if uid == 0:
         return [ok(name, "root, with CAP_SYS_ADMIN")]
-    found = f"a mount of uid {uid} gets only the slower plain lane"
+    found = f"a mount of uid {uid} gets only the slower plain lane, except under `ckptfs run`"
     advice = "mount as root for passthrough and a tmpfs of its own instead of /dev/shm"
     findings = [warn(name, found, advice)]
     if refusal is not None:

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from fs.fuse.library import LIBRARY
+from fs.fuse.tickets import TICKETS
 
 ARENA_VARIABLE = "_CKPTFS_ARENA"
 # Otherwise a program with ASan refuses to start after any preloaded library. Ours replaces no allocator.
@@ -29,11 +30,14 @@ def library_problem(library: Path = LIBRARY) -> tuple[str, str] | None:
     return None
 
 
+def has_lane(arena: Path) -> bool:
+    """Returns whether a job can use the direct lane. A worker with passthrough has no tickets."""
+    return os.path.exists(arena / TICKETS) and not library_problem()
+
+
 def lane_variables(arena: Path, device: int) -> dict[str, str]:
     """Returns the variable that names a mount's arena to the library, unless the job cannot use the lane."""
-    if not os.path.exists(arena / "tickets") or library_problem():
-        return {}
-    return {ARENA_VARIABLE: f"{os.minor(device)}:{arena}"}
+    return {ARENA_VARIABLE: f"{os.minor(device)}:{arena}"} if has_lane(arena) else {}
 
 
 def with_library(environ: Mapping[str, str]) -> dict[str, str]:

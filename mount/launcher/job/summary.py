@@ -18,18 +18,22 @@ from mount.cli.status import report_of
 from mount.config.settings import Settings
 from mount.launcher.job.ending import unsaved
 from mount.protocol.requests import CheckpointsRequest, TopRequest
+from mount.system.preload import has_lane
 from mount.system.run_dir import RunDir
 
 SEARCH_S, HURRIED_SEARCH_S = 10.0, 1.0
 MANIFEST_S, POLL_S = 5.0, 0.1
 
 
-def start_line(run: RunDir, settings: Settings, directory: Path, nodes: int) -> str:
+def start_line(
+    run: RunDir, settings: Settings, directory: Path, nodes: int, *, preloads: bool
+) -> str:
     """Describes a job's mount. *directory*: where its command sees it."""
     report = report_of(run)
     size = size_text(report.get("arena", {}).get("size_bytes")) or "an unknown amount"
     line = f"serving {directory} on {count_text(nodes, 'node')}, with up to {size} of memory"
-    line += f"{' each' * (nodes > 1)}, in the {report.get('lane', 'unknown')} lane"
+    lane = "direct" if preloads and has_lane(run.arena) else report.get("lane", "unknown")
+    line += f"{' each' * (nodes > 1)}, in the {lane} lane"
     if settings.durable and str(directory) != settings.store_directory:
         line += f"; the store is {settings.durable}"
     return line + "; read-only" * settings.read_only

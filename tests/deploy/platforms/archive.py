@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -91,6 +92,14 @@ def test_libraries_of_the_job_do_not_replace_ours(root, unpacked):
     root.run(
         f"{variables}ckptfs mount /mnt/a --new-cluster {NODE}; ckptfs umount /mnt/a --force --discard"
     )
+
+
+def test_library_of_the_direct_lane_finds_all_its_symbols(root, unpacked):
+    (library,) = unpacked.rglob("libckptfs-direct.so")
+    shutil.copy(library, root.path)
+    program = "import ctypes; print(bool(ctypes.CDLL(None).ckptfs_direct_bytes))"
+    python = f"LD_BIND_NOW=1 LD_PRELOAD=/{library.name} '/my tools/libexec/python3'"
+    assert root.run(f"{python} -c '{program}'") == "True\n"
 
 
 def test_path_of_the_build_is_not_used(unpacked):

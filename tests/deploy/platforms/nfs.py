@@ -32,7 +32,8 @@ mount -t nfs4 -o vers=4.2 127.0.0.1:/ /fsx
 """
 # It saves in place and loads the highest step. Its first start stalls inside the third save.
 TRAIN = """
-import os, sys
+import ctypes, os, sys
+direct_bytes = ctypes.c_int64.in_dll(ctypes.CDLL(None), "ckptfs_direct_bytes")
 os.chdir(sys.argv[1])
 names = "model.bin", "optimizer.bin"
 start = max((int(name[5:]) for name in os.listdir() if name.startswith("step_")), default=0)
@@ -46,8 +47,10 @@ for step in range(start + 1, 5):
         if (start, step, name) == (0, 3, "optimizer.bin"):
             print(os.getpid(), flush=True)
             input()
+        before = direct_bytes.value
         with open(f"step_{step}/{name}", "wb") as file:
             file.write(bytes([step]) * (2 << 20))
+        assert direct_bytes.value - before > 1 << 20, "not in the direct lane"
     os.symlink(f"step_{step}", "latest.tmp")
     os.rename("latest.tmp", "latest")
     if (start, step) == (0, 2):

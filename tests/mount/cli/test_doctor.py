@@ -105,6 +105,19 @@ def test_privileges():
     assert [level(finding) for finding in commented] == ["warn", "warn"]
 
 
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("a", ""), ("missing", "C compiler"), ("a b", "directory"), ("a:b", "directory")],
+)
+def test_direct_lane(monkeypatch, tmp_path, name, remedy):
+    monkeypatch.setattr(command, "LIBRARY", tmp_path / name)
+    if name != "missing":
+        (tmp_path / name).touch()
+    (finding,) = command.check_direct_lane()
+    assert level(finding) == ("warn" if remedy else "ok")
+    assert str(tmp_path / name) in finding.found and remedy in finding.advice
+
+
 def test_huge_tmpfs():
     assert doctor_rules.chosen("always within_size advise [never] deny force\n") == "never"
     assert level(doctor_rules.judge_huge_tmpfs("never", None, True)) == "ok"
@@ -240,6 +253,7 @@ def test_doctor_runs_all_checks_and_leaves_no_mount(tmp_path):
         "/dev/fuse",
         "privileges",
         "passthrough",
+        "direct lane",
         "huge tmpfs",
         "job crashes",
         "memory",
