@@ -45,6 +45,7 @@
 #define AT_POSITION (-1L)
 #define COLLAPSE 25              /* MADV_COLLAPSE, Linux 6.1 */
 #define FUSE_HANDLE 0x81
+#define AFTER_UNGETC 0x100       /* _IO_IN_BACKUP of glibc */
 #define MIN(a, b) ((a) < (b) ? (a) : (b))
 #define PEEK(word) __atomic_load_n(&(word), __ATOMIC_RELAXED)
 
@@ -55,7 +56,7 @@ enum use { READ, WRITE, MAP };
 struct permit { int64_t use, start, end, slot, ticket, backing; };
 #define ASK _IOWR(0xC7, 2, struct permit)
 
-struct kept { struct permit permit; int64_t node, retry_ns; int fd, small_reads; };
+struct kept { struct permit permit; int64_t node, retry_ns; int fd, small_reads, has_written; };
 struct file { int fd, may_read; enum use use; int64_t node, size; struct kept *kept; };
 
 int64_t ckptfs_direct_bytes; /* for tests and benchmarks */
@@ -84,7 +85,7 @@ static inline int may_be_ours(int fd) {
 
 static inline int is_kept(int fd) {
     const struct kept *kept = &own.kept[(unsigned)fd % KEPT];
-    return kept->fd == fd && kept->permit.ticket;
+    return kept->fd == fd && (kept->permit.ticket || kept->has_written);
 }
 
 /* Returns the node id of a file in the mount, or 0. Asks no server. In a cluster, two open versions share st_ino. */
@@ -110,8 +111,8 @@ static int identify(struct file *file, int fd, enum use use) {
     file->node = node_of(fd, &file->size);
     long mode = file->node ? syscall(SYS_fcntl, fd, F_GETFL) & (O_ACCMODE | O_APPEND | O_DSYNC | O_PATH) : O_PATH;
     if (use == WRITE ? mode != O_WRONLY && mode != O_RDWR : mode != O_RDONLY) {
-        if (mode & O_APPEND && is_kept(fd)) syscall(SYS_fstat, fd, &(struct stat){0}); /* the kernel learns the size */
-        if (kept->fd == fd) kept->permit.ticket = 0;
+        if (mode & O_APPEND && kept->has_written) syscall(SYS_fstat, fd, &(struct stat){0}); /* the kernel learns the size */
+        if (kept->fd == fd && (use == WRITE || kept->node != file->node)) *kept = (struct kept){.fd = fd};
         return 0;
     }
     if (kept->node != file->node || kept->permit.use != use) *kept = (struct kept){.permit.use = use, .node = file->node};
@@ -232,6 +233,7 @@ static int64_t copy_piece(const struct file *file, char *data, int64_t size, int
         done = syscall(SYS_pread64, fd, data, size, at);
         if (done < 0 || !is_valid(&file->kept->permit)) done = 0;
     } else if (fd >= 0 && !syscall(SYS_flock, fd, LOCK_EX | LOCK_NB)) {
+        file->kept->has_written = 1;
         done = write_backing(file, fd, status.st_blocks * 512, data, size, at);
         syscall(SYS_flock, fd, LOCK_UN); /* a fork may have copied the descriptor */
     }
@@ -276,10 +278,7 @@ static int64_t copy_all(struct file *file, const struct iovec *parts, int count,
     if (kept->small_reads > SMALL_READS) kept->permit.ticket = 0;
     if (moves) at = syscall(SYS_lseek, file->fd, 0L, SEEK_CUR);
     if (at < 0 || at > INT64_MAX / 4) return NOT_DIRECT;
-    if (size < LARGE_FILE && must_tell_size(file, at + size)) {
-        kept->permit.ticket = 0;
-        return NOT_DIRECT;
-    }
+    if (size < LARGE_FILE && must_tell_size(file, at + size)) return NOT_DIRECT;
     if (!permitted(file, at, size)) return NOT_DIRECT;
     /* one step claims the range, also against other processes that share the offset */
     if (moves && (at = syscall(SYS_lseek, file->fd, size, SEEK_CUR) - size) < 0) return NOT_DIRECT;
@@ -351,7 +350,7 @@ static size_t stream(FILE *file, enum use use, char *data, size_t size) {
     if (may_be_ours(fd) && node_of(fd, &length)) {
         flockfile(file);
         int may = use == WRITE ? __fwritable(file) && !fflush(file)
-                               : __freadable(file) && !feof(file) && !file->_IO_save_base /* ungetc */ &&
+                               : __freadable(file) && !feof(file) && !(file->_flags & AFTER_UNGETC) &&
                                      (at = ftello(file)) >= 0;
         while (may && done < size) {
             moved = transfer(fd, use, &(struct iovec){data + done, size - done}, 1, use == READ ? at + (int64_t)done : at);
@@ -428,6 +427,7 @@ static struct slot *map_table(const char *name, int flags, int access) {
 /* `text` is MINOR:PATH, the device number of the mount and its arena. Exported for tests that mount by themselves. */
 void ckptfs_direct_attach(const char *text) {
     tickets = NULL;
+    memset(own.kept, 0, sizeof own.kept);
     if (!text || strlen(text) >= sizeof arena) return;
     for (device_minor = 0; *text >= '0' && *text <= '9'; text++) device_minor = device_minor * 10 + *text - '0';
     if (*text != ':') return;

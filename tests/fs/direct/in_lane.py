@@ -1,0 +1,38 @@
+"""A plugin that moves other tests from the plain lane into the direct one. pytest must have the library preloaded."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+
+from fs.fuse.tickets import MARKS
+from mount.system.preload import lane_variables
+from tests.deploy.jobs.lib import JobSite, Task
+from tests.fs.direct.lib import attach
+from tests.support.harness import Mount
+
+_used = set()
+
+
+def _note_use(mount):
+    _used.update(path for path in mount.run_dir.glob(f"*/arena/{MARKS}") if any(path.read_bytes()))
+
+
+def pytest_configure():
+    mount, close, start, kill_all = Mount.mount, Mount.close, JobSite.start, Task.kill_all
+
+    def mount_for_a_job(self, *arguments, **options):
+        (run := self.run_dir / self.name).mkdir(parents=True, exist_ok=True)
+        (run / "job").touch()
+        mount(self, *arguments, **options)
+        attach(ctypes.CDLL(None), self)
+        os.environ.update(lane_variables(run / "arena", self.path.stat().st_dev))
+
+    Mount.mount = mount_for_a_job
+    Mount.close = lambda self: _note_use(self) or close(self)
+    JobSite.start = lambda *arguments, **more: start(*arguments, "--force-plain", **more)
+    Task.kill_all = lambda self: kill_all(self) or _note_use(self.node)
+
+
+def pytest_terminal_summary(terminalreporter):
+    terminalreporter.write_line(f"{len(_used)} mounts have permitted direct writes")
