@@ -7,6 +7,7 @@ import os
 
 from fs.fuse.tickets import MARKS
 from mount.system.preload import lane_variables
+from mount.system.run_dir import RunDir
 from tests.deploy.jobs.lib import JobSite, Task
 from tests.fs.direct.lib import attach
 from tests.support.harness import Mount
@@ -22,11 +23,11 @@ def pytest_configure():
     mount, close, start, kill_all = Mount.mount, Mount.close, JobSite.start, Task.kill_all
 
     def mount_for_a_job(self, *arguments, **options):
-        (run := self.run_dir / self.name).mkdir(parents=True, exist_ok=True)
-        (run / "job").touch()
+        (run := RunDir(self.name, self.run_dir)).make()
+        run.job_mark.touch()
         mount(self, *arguments, **options)
         attach(ctypes.CDLL(None), self)
-        os.environ.update(lane_variables(run / "arena", self.path.stat().st_dev))
+        os.environ.update(lane_variables(run.arena, self.path.stat().st_dev))
 
     Mount.mount = mount_for_a_job
     Mount.close = lambda self: _note_use(self) or close(self)

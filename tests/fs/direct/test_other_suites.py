@@ -26,7 +26,7 @@ SUITES = {
 
 def run_pytest(*arguments, **variables):
     env = os.environ | {LONG_VARIABLE: ""} | variables
-    command = sys.executable, "-m", "pytest", "-q", "--tb=short", *arguments
+    command = sys.executable, "-m", "pytest", "-q", "--tb=short", "--maxfail=5", *arguments
     with open(session_base() / "pytest.log", "w+") as log:
         done = subprocess.run(command, env=env, cwd=REPO_ROOT, stdout=log, stderr=log, check=False)
         log.seek(0)

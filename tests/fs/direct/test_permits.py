@@ -83,6 +83,8 @@ def test_direct_mapping_is_private_and_outlives_its_file(direct, path):
     until_closed(path)
     with open(path, "rb") as file, direct.mapped(file.fileno(), len(DATA)) as memory:
         file.close()
+        with pytest.raises(OSError):
+            direct.call("mremap", memory, len(DATA), 2 * len(DATA), 1)  # MREMAP_MAYMOVE
         memory[:3] = b"own"
         assert path.read_bytes() == DATA
         path.unlink()
