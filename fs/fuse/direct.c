@@ -432,7 +432,8 @@ void ckptfs_direct_attach(const char *text) {
     for (device_minor = 0; *text >= '0' && *text <= '9'; text++) device_minor = device_minor * 10 + *text - '0';
     if (*text != ':') return;
     strcpy(arena, text + 1);
-    if ((marks = map_table("/marks", O_RDWR, PROT_READ | PROT_WRITE))) tickets = map_table("/tickets", O_RDONLY, PROT_READ);
+    marks = map_table("/../index/marks", O_RDWR, PROT_READ | PROT_WRITE);
+    if (marks) tickets = map_table("/../index/tickets", O_RDONLY, PROT_READ);
 }
 
 __attribute__((constructor)) static void start(void) {

@@ -14,7 +14,7 @@ import os
 import secrets
 from pathlib import Path
 
-TICKETS, MARKS = "tickets", "marks"
+TICKETS, MARKS = "../index/tickets", "../index/marks"  # from the arena, whose room is for files
 SLOTS, WORDS = 1024, 8
 _TICKET, _LAST_TICKET, _START, _END, _WRITTEN_INO, _IS_OUTGROWN = range(6)
 
@@ -84,7 +84,7 @@ class Slot:
 
 
 class Tickets:
-    """The two tables in *arena*. Raises OSError."""
+    """The two tables of *arena*. Raises OSError."""
 
     def __init__(self, arena: Path) -> None:
         marks, self._words = _map_table(arena / MARKS), _map_table(arena / TICKETS)

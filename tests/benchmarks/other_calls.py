@@ -19,12 +19,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as top:
         source, program = Path(__file__).with_suffix(".c"), Path(top, "calls")
         subprocess.run(["cc", "-O2", "-o", program, source, "-ldl"], check=True)
+        for name in ("arena", "index"):
+            Path(top, name).mkdir()
         for name in (TICKETS, MARKS):
-            Path(top, name).write_bytes(b"\1" * SLOTS * WORDS * 8)
-        lane = preload.lane_variables(Path(top), Path("/proc").stat().st_dev)
+            Path(top, "arena", name).write_bytes(b"\1" * SLOTS * WORDS * 8)
+        lane = preload.lane_variables(Path(top, "arena"), Path("/proc").stat().st_dev)
         env = preload.with_library(lane)
         maps = subprocess.check_output(["cat", "/proc/self/maps"], env=env, text=True)
-        assert f"{top}/{TICKETS}" in maps, "the library is idle; run `python -m fs.fuse.library`"
+        assert f"{top}/index" in maps, "the library is idle; run `python -m fs.fuse.library`"
         subprocess.run([program], env=env, check=True)
 
 

@@ -52,9 +52,11 @@ def test_another_run_restores_the_users_variables():
 
 
 def test_mount_with_passthrough_needs_no_library(tmp_path):
-    assert preload.lane_variables(tmp_path, 7) == {}
-    (tmp_path / "tickets").touch()
-    assert preload.lane_variables(tmp_path, 7) == {"_CKPTFS_ARENA": f"7:{tmp_path}"}
+    (arena := tmp_path / "arena").mkdir()
+    (tmp_path / "index").mkdir()
+    assert preload.lane_variables(arena, 7) == {}
+    (tmp_path / "index/tickets").touch()
+    assert preload.lane_variables(arena, 7) == {"_CKPTFS_ARENA": f"7:{arena}"}
 
 
 @pytest.mark.parametrize("call", ["execve", "execv", "execvp"])
