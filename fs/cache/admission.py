@@ -206,7 +206,10 @@ class Admission:
             if not self._arena.has_size_limit:
                 self._free_bytes = self._arena.space().free_bytes
             if self._free_bytes - self._expected(except_ino=ino, earlier_only=True) < size:
-                return False
+                if is_ahead or not self._arena.direct.reserved_bytes():
+                    return False
+                self._arena.direct.take_space_back()
+                return self.try_reserve(ino, size)
         self._free_bytes -= size
         writer = self._writers.get(ino)
         if writer is not None:

@@ -30,9 +30,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#ifndef LARGE_CALL               /* tests lower these two */
-#define LARGE_CALL (64L << 10)   /* a smaller call uses a permit, but asks for none */
-#define LARGE_FILE (512L << 10)  /* below this, FUSE is faster than asking */
+#ifndef LARGE                    /* tests lower it */
+#define LARGE (512L << 10)       /* a smaller call uses a permit, but FUSE is faster than asking for one */
 #endif
 #define SMALL_READS 64           /* in a row; then the page cache is faster */
 #define PIECE (32L << 20)        /* signals wait for at most this much */
@@ -142,7 +141,7 @@ static int64_t permitted(struct file *file, int64_t at, int64_t size) {
     if (file->use != WRITE && at >= file->size) return 0;
     if (!covers(permit, at)) {
         if (!is_valid(permit)) permit->ticket = 0;
-        int is_large = size >= LARGE_CALL && (file->use == WRITE ? at + size : file->size) >= LARGE_FILE;
+        int is_large = size >= LARGE && (file->use == WRITE || file->size >= LARGE);
         int continues = permit->ticket && at == permit->end;
         if (!continues && (!is_large || now_ns(CLOCK_MONOTONIC) < kept->retry_ns)) return 0;
         *permit = (struct permit){.use = file->use, .start = at, .end = at + size};
@@ -274,11 +273,11 @@ static int64_t copy_range(struct file *file, char *data, int64_t size, int64_t a
 static int64_t copy_all(struct file *file, const struct iovec *parts, int count, int64_t size, int64_t at) {
     struct kept *kept = file->kept;
     int moves = at == AT_POSITION;
-    kept->small_reads = file->use == READ && size < LARGE_CALL ? kept->small_reads + 1 : 0;
+    kept->small_reads = file->use == READ && size < LARGE ? kept->small_reads + 1 : 0;
     if (kept->small_reads > SMALL_READS) kept->permit.ticket = 0;
     if (moves) at = syscall(SYS_lseek, file->fd, 0L, SEEK_CUR);
     if (at < 0 || at > INT64_MAX / 4) return NOT_DIRECT;
-    if (size < LARGE_FILE && must_tell_size(file, at + size)) return NOT_DIRECT;
+    if (size < LARGE && must_tell_size(file, at + size)) return NOT_DIRECT;
     if (!permitted(file, at, size)) return NOT_DIRECT;
     /* one step claims the range, also against other processes that share the offset */
     if (moves && (at = syscall(SYS_lseek, file->fd, size, SEEK_CUR) - size) < 0) return NOT_DIRECT;
@@ -323,7 +322,7 @@ static ssize_t transfer(int fd, enum use use, const struct iovec *parts, int cou
     ssize_t name parameters { \
         return ((is_worth) && may_be_ours(fd)) || !next_##name ? try_##name(__VA_ARGS__) : next_##name(__VA_ARGS__); \
     }
-#define WORTH (size >= LARGE_CALL || is_kept(fd))
+#define WORTH (size >= LARGE || is_kept(fd))
 #define ONE (&(struct iovec){(void *)data, size})
 #define GIVEN (at < 0 ? INT64_MIN : at)
 WRAP(read, SYS_read, WORTH, READ, ONE, 1, AT_POSITION, (int fd, void *data, size_t size), fd, data, size)
@@ -342,14 +341,19 @@ ssize_t pwritev2(int fd, const struct iovec *parts, int count, off_t at, int fla
 }
 __typeof__(pwritev2) pwritev64v2 __attribute__((alias("pwritev2")));
 
-/* glibc's stdio calls the kernel by itself (numpy's tofile and fromfile). Returns how many bytes went past its buffer. */
-static size_t stream(FILE *file, enum use use, char *data, size_t size) {
+/* glibc's stdio calls the kernel by itself (numpy's tofile and fromfile). Returns how many bytes went past its buffer,
+ * or -1 if the buffer could not be written: its bytes are lost then. */
+static ssize_t stream(FILE *file, enum use use, char *data, size_t size) {
     size_t done = 0;
     int error = errno, fd = fileno(file);
     int64_t at = AT_POSITION, moved, length;
     if (may_be_ours(fd) && node_of(fd, &length)) {
         flockfile(file);
-        int may = use == WRITE ? __fwritable(file) && !fflush(file)
+        if (use == WRITE && __fwritable(file) && fflush(file)) {
+            funlockfile(file);
+            return -1;
+        }
+        int may = use == WRITE ? __fwritable(file)
                                : __freadable(file) && !feof(file) && !(file->_flags & AFTER_UNGETC) &&
                                      (at = ftello(file)) >= 0;
         while (may && done < size) {
@@ -369,14 +373,15 @@ extern const char *gnu_get_libc_version(void) __attribute__((weak));
 #define WRAP_STREAM(name, use, type) \
     NEXT(name); \
     __attribute__((noinline)) static size_t try_##name(type *data, size_t item, size_t count, FILE *file) { \
-        size_t size, done = 0; \
+        size_t size; \
+        ssize_t done = 0; \
         if (!next_##name) next_##name = dlsym(RTLD_NEXT, #name); \
         if (gnu_get_libc_version && !__builtin_mul_overflow(item, count, &size)) done = stream(file, use, (char *)data, size); \
-        if (!done) return next_##name(data, item, count, file); \
+        if (done <= 0) return done ? 0 : next_##name(data, item, count, file); \
         return (done + next_##name((char *)data + done, 1, size - done, file)) / item; \
     } \
     size_t name(type *data, size_t item, size_t count, FILE *file) { \
-        return item * count >= LARGE_CALL || !next_##name ? try_##name(data, item, count, file) \
+        return item * count >= LARGE || !next_##name ? try_##name(data, item, count, file) \
                                                           : next_##name(data, item, count, file); \
     }
 WRAP_STREAM(fread, READ, void)
@@ -388,7 +393,7 @@ NEXT(mmap);
 void *mmap(void *address, size_t size, int access, int flags, int fd, off_t at) {
     void *map = next_mmap ? next_mmap(address, size, access, flags, fd, at)
                           : (void *)syscall(SYS_mmap, address, size, access, flags, fd, at);
-    if ((flags & ~MAP_NORESERVE) != MAP_PRIVATE || access & PROT_EXEC || at || size < LARGE_FILE) return map;
+    if ((flags & ~MAP_NORESERVE) != MAP_PRIVATE || access & PROT_EXEC || at || size < LARGE) return map;
     if (map == MAP_FAILED || !may_be_ours(fd) || own.is_busy) return map;
     struct file file;
     struct stat status;

@@ -16,7 +16,7 @@ from mount.system.run_dir import RunDir
 MIB = 1 << 20
 DATA = random.Random(1).randbytes(8 * MIB)
 NEW, NEW_READABLE = (mode | os.O_CREAT | os.O_TRUNC for mode in (os.O_WRONLY, os.O_RDWR))
-EAGER = "-DLARGE_CALL=1", "-DLARGE_FILE=1"
+EAGER = ("-DLARGE=1",)
 FLAGS_VARIABLE = "DIRECT_LIBRARY_FLAGS"
 _LOADABLE = "-Dtls_model(model)="  # after torch, no static thread-local storage may be left
 _HOOKED = "-Dsyscall=hooked_syscall", str(Path(__file__).with_name("hook.c"))

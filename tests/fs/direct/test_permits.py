@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import errno
 import fcntl
 import os
+import resource
 import shutil
 
 import pytest
 
 from tests.cluster.conftest import make_cluster as make_cluster
 from tests.cluster.conftest import nodes as nodes
-from tests.fs.direct.lib import DATA, MIB, NEW, NEW_READABLE, open_lane, opened
+from tests.fs.direct.lib import DATA, MIB, NEW, NEW_READABLE, Calls, open_lane, opened
 from tests.support.tiers import only_long
 from tests.support.waiting import wait_until
 
@@ -114,6 +117,29 @@ def test_idle_writer_keeps_no_space(direct, path, job_mount):
         direct.take_count()
         direct.write(fd, SECOND)
     assert direct.take_count() and path.read_bytes() == FIRST + SECOND
+
+
+def test_many_open_files_reserve_little(direct, make_mount):
+    direct.attach(mount := open_lane(make_mount(lane="plain", size="128MiB")))
+    with contextlib.ExitStack() as files:
+        for number in range(32):
+            direct.write(files.enter_context(opened(mount.path / str(number))), FIRST)
+        assert direct.take_count() and shutil.disk_usage(mount.path).free > 60 * MIB
+
+
+@pytest.mark.long
+def test_stream_reports_the_loss_of_its_buffer(direct, path):
+    libc, limits = Calls(), resource.getrlimit(resource.RLIMIT_FSIZE)
+    file = libc.call("fopen", bytes(path), b"w")
+    libc.call("setvbuf", file, buffer := ctypes.create_string_buffer(MIB), 0, len(buffer))
+    direct.call("fwrite", b"head", 1, 4, file)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    try:
+        written = direct.call("fwrite", FIRST, 1, MIB // 2, file)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        libc.call("fclose", file)
+    assert written == 0
 
 
 def test_direct_write_into_a_full_arena_is_short(direct, make_mount):
