@@ -1,4 +1,4 @@
-"""Downloads one block into its backing file and verifies it.
+"""Downloads a run of blocks into its backing file, through fs.cache.streamed_range.
 
 Invariants:
 - No byte is returned before its block is verified, against the checksum of the block if there is one, else against
@@ -7,43 +7,42 @@ Invariants:
 - The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
   request. Only system calls write to the backing file, also through a mapping, so a full arena causes an error, not
   a signal.
-- A block of one range from another node needs only a small window (fs.cache.streamed_block).
+- The first attempt asks one copy for the whole run, whose blocks can be read as they arrive. After any trouble, only
+  the next block stays in the run. It gets retries and other copies.
+- No request waits for a whole run. A run from a node takes no slot, and one from the store gives up its slot.
 - Only a download of a whole file waits for room in the arena. For a read it raises NoRoom, and the read continues in
   the read buffer.
-- The buffer of a request that has failed is not used again: a mover may still write into it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import logging
 import mmap
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import trio
 import xxhash
 
 from fs.cache.arena import Arena
-from fs.cache.hedged_request import CopyRequest, RequestSlots
+from fs.cache.block_run import BlockRun
+from fs.cache.hedged_request import CHECK_S, CopyRequest, Failure, RequestSlots
 from fs.cache.options import CacheOptions
 from fs.cache.partial_file import RANGE_BYTES, PartialFile
 from fs.cache.read_buffer import ReadBuffer
-from fs.cache.replica_reader import (
-    BAD_ATTEMPTS,
-    FoundBlock,
-    ReplicaReader,
-    Unreadable,
-)
-from fs.cache.streamed_block import WINDOW_BYTES, ReplicaStreamer, StreamedBlock
+from fs.cache.replica_reader import BAD_ATTEMPTS, ReplicaReader, Unreadable
+from fs.cache.streamed_range import StreamedRange, Windows
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import RangeReader
-from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer, place_of
+from fs.storage.base import RangeReader, StoreError, TransferDamaged
+from fs.storage.movers.buffers import place_of
 from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.fetch")
 
@@ -52,36 +51,29 @@ CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
 # the next node in the chain could not start before.
 TRANSFERS_PER_SHARED = 8  # a larger node has a faster link, which one request does not fill
 LOCK_WAIT_S = 0.003  # about the time of one pwrite of a range
+SLOW_S, VERY_SLOW_S = 0.5, 2.0  # for one block of a run; then another node is tried, then the store
 
 
 class BlockChecksum:
-    """Hashes the block that starts at *offset*, in order. Threads may call `add`."""
+    """Hashes a block of several ranges, which starts at *offset*, in order. Threads may call `add`."""
 
     def __init__(self, offset: int) -> None:
         self._next = offset
         self._early: dict[int, int] = {}  # lengths of the ranges that arrived before an earlier one
         self._state = xxhash.xxh3_128()
         self._lock = threading.Lock()
-        self.streamed: bytes | None = None  # the checksum, if the block was hashed while it arrived
 
-    def add(self, fd: int, offset: int, view: memoryview) -> None:
-        """Adds a range, which is in *view* and already in the file *fd*.
-
-        Ranges that arrived too early are read back from the file, so that none has to stay in a buffer.
-        """
+    def add(self, fd: int, offsets: range, window: memoryview) -> None:
+        """Adds a range that is in the file *fd*. Ranges are read back, so that none has to stay in a buffer."""
         with self._lock:
-            self._early[offset] = len(view)
+            self._early[offsets.start] = len(offsets)
             while length := self._early.pop(self._next, 0):
-                piece = view[:length]
-                if self._next != offset:
-                    os.preadv(fd, [piece], self._next)
-                self._state.update(piece)
+                self._state.update(window[: os.preadv(fd, [window[:length]], self._next)])
                 self._next += length
 
     def digest(self) -> bytes:
-        """Returns the XXH3-128 checksum. All ranges must have arrived."""
-        assert not self._early
-        return self.streamed or self._state.digest()
+        """Returns the XXH3-128 checksum of the ranges before the first missing one."""
+        return self._state.digest()
 
 
 class ArenaRoom(NamedTuple):
@@ -114,35 +106,7 @@ class BlockDownloader:
         self._room = room
         self.concurrency = options.fetch_concurrency
         self._shared_slots = RequestSlots(max(1, self.concurrency // TRANSFERS_PER_SHARED))
-        self._buffers: dict[int, list[Buffer]] = {RANGE_BYTES: [], WINDOW_BYTES: []}
-
-    def free_buffers(self) -> None:
-        for spare in self._buffers.values():
-            spare.clear()
-
-    def take_buffer(self, block_bytes: int, size_bytes: int) -> Buffer:
-        """Returns a shared buffer of *size_bytes*; for a small block, a private one of the block's size."""
-        if block_bytes < min(MIN_MOVED_BYTES, size_bytes):
-            return bytearray(block_bytes)
-        try:
-            return self._buffers[size_bytes].pop()
-        except IndexError:
-            return new_buffer(size_bytes)
-
-    def return_buffer(self, buffer: Buffer) -> None:
-        if len(buffer) in self._buffers:
-            self._buffers[len(buffer)].append(buffer)
-
-    def _try_stream(self, block: StreamedBlock, length: int, found: StoredObject) -> bytes | None:
-        """Writes a block while it arrives, and returns its checksum. None: it needs a buffer."""
-        if length > RANGE_BYTES or not found.key.startswith(REPLICA_PREFIX):
-            return None
-        window = self.take_buffer(length, WINDOW_BYTES)
-        digest = block.try_receive(
-            cast(ReplicaStreamer, self._store), found.key, memoryview(window)
-        )
-        self.return_buffer(window)
-        return digest
+        self.windows = Windows()
 
     async def name_nodes(self, file: PartialFile, blocks: range) -> int:
         """Asks the finder about blocks, unless it has answered. Returns how many of the first have one source."""
@@ -162,32 +126,36 @@ class BlockDownloader:
             named.update(zip(blocks, nodes, strict=False))
         return count_alike()
 
-    async def find(self, file: PartialFile, block: int) -> FoundBlock | None:
-        """Returns the copy of the node that was named for a block, if it has the block."""
-        node, finder = file.named.get(block), self._options.finder
-        if node is None or finder is None:
-            return None
-        return await finder.find(file.ino, file.version, file.size, file.extent(block)[0], node)
+    async def download(
+        self,
+        file: PartialFile,
+        run: BlockRun,
+        publish: Callable[[int], None],
+        keep_only: Callable[[int], None],
+    ) -> int:
+        """Downloads the next blocks of a run, and returns the end of the verified ones. Raises Unreadable.
 
-    def reader_for(self, file: PartialFile, first: FoundBlock | None) -> ReplicaReader:
-        return file.source.for_block(first, self._shared_slots)
-
-    async def download(self, file: PartialFile, block: int, source: ReplicaReader) -> None:
-        """Downloads a block until its checksum is right. Raises Unreadable."""
-        offset, length = file.extent(block)
-        expected = None if file.digests is None else file.digests.block(block)
-        for attempt in itertools.count(1):
+        *publish* gets that end meanwhile. *keep_only* shortens the run to a number of blocks.
+        """
+        first, node, finder = None, file.named.get(run.next), self._options.finder
+        if node is not None and finder is not None:
+            offset = file.extent(run.next)[0]
+            first = await finder.find(file.ino, file.version, file.size, offset, node)
+        source = file.source.for_block(first, self._shared_slots)
+        # a node that is still downloading passes on one block after the other
+        if run.end - run.next > 1 and not (first and first.is_downloading):
+            keep_only(0 if await self._try_run(file, run, source, publish) else 1)
+        attempt = 0
+        while run.next < run.end and not file.is_closed:
+            offset, length = file.extent(run.next)
             arena_bytes = 0 if file.is_buffered or file.is_on_disk else length
             if arena_bytes:
                 await self._require_room(file, arena_bytes)
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
-            self._arena.reserved_bytes += arena_bytes
-            try:
-                checksum = await self._download_ranges(file, source, offset, length)
-            finally:
-                self._arena.reserved_bytes -= arena_bytes
-            if file.is_closed or expected is None or checksum.digest() == expected:
-                return
+            with self._reserving(arena_bytes):
+                if await self._try_block(file, run.next, source) or file.is_closed:
+                    return run.next + 1
+            attempt += 1
             url = await source.report_corrupt()
             message = f"{url}: wrong checksum at offset {offset}, length {length}"
             log.warning("%s (attempt %d)", message, attempt)
@@ -196,6 +164,15 @@ class BlockDownloader:
             if attempt >= BAD_ATTEMPTS:
                 raise Unreadable(message, final=True)
             await trio.sleep(attempt * CORRUPT_WAIT_S)
+        return run.next
+
+    @contextlib.contextmanager
+    def _reserving(self, size_bytes: int) -> Iterator[None]:
+        self._arena.reserved_bytes += size_bytes
+        try:
+            yield
+        finally:
+            self._arena.reserved_bytes -= size_bytes
 
     async def _require_room(self, file: PartialFile, length: int) -> None:
         """Returns when the arena has room for a block. Raises NoRoom or Unreadable."""
@@ -212,50 +189,116 @@ class BlockDownloader:
             code = errno.ENOSPC if file.full_requests else errno.EIO
             raise Unreadable(message, final=True, code=code)
 
-    async def _download_ranges(
-        self, file: PartialFile, source: ReplicaReader, offset: int, length: int
-    ) -> BlockChecksum:
-        """Downloads a block into the backing file, in concurrent ranges. Stops if the file is closed meanwhile."""
-        checksum = BlockChecksum(offset)
+    def _receive(self, file: PartialFile, stream: StreamedRange, found: StoredObject) -> bool:
+        return file.is_closed or stream.receive(self._store, found.key, found.etag, self.windows)
+
+    async def _try_run(
+        self,
+        file: PartialFile,
+        run: BlockRun,
+        source: ReplicaReader,
+        publish: Callable[[int], None],
+    ) -> bool:
+        """Asks the best copy for a whole run, once. Returns False after trouble."""
+        if (found := source.copy_for_run()) is None:
+            return False
+        is_replica, is_well = found.key.startswith(REPLICA_PREFIX), True
+        slots, threads = source.slots_of(found)
+
+        def on_done(offset: int, checksum: bytes) -> None:
+            if not is_replica and slots.statistics().tasks_waiting:
+                stream.cut()
+            run.note_arrival()
+
+        async def watch() -> None:
+            nonlocal is_well
+            if not await self._watch(file, run, source, found, publish):
+                is_well = False
+            nursery.cancel_scope.cancel()
+
+        async with contextlib.nullcontext() if is_replica else slots:
+            offsets = range(run.next * RANGE_BYTES, min(file.size, run.end * RANGE_BYTES))
+            stream = StreamedRange(
+                offsets, partial(_write_unless_closed, file), file.digests, on_done
+            )
+            with self._reserving(RANGE_BYTES), run.receiving(stream):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(watch)
+                    try:
+                        receive = partial(self._receive, file, stream, found)
+                        if not await run_in_thread(
+                            receive, limiter=threads, abandon_on_cancel=True
+                        ):
+                            raise TransferDamaged(f"wrong checksum at offset {stream.done}")
+                    except StoreError as error:
+                        is_well = False
+                        source.note_failed_run(Failure(found, error))
+                    except Unreadable:  # another writer took the space
+                        is_well = False
+                    nursery.cancel_scope.cancel()
+        publish(-(-stream.done // RANGE_BYTES))
+        return is_well
+
+    async def _watch(
+        self,
+        file: PartialFile,
+        run: BlockRun,
+        source: ReplicaReader,
+        found: StoredObject,
+        publish: Callable[[int], None],
+    ) -> bool:
+        """Publishes the blocks that arrive, until another copy may be faster. False: until there is trouble."""
+        arrived_s = trio.current_time()
+        while not file.is_closed:
+            # at the same times for all runs, so that the event loop wakes up once
+            with trio.move_on_at((round(trio.current_time() / CHECK_S) + 1) * CHECK_S):
+                await run.has_news.wait()
+                run.has_news = trio.Event()
+            if run.arriving > run.next:
+                arrived_s = trio.current_time()
+                publish(run.arriving)
+                if self._arena.space().free_bytes < RANGE_BYTES:
+                    return False
+            elif source.is_late(found):
+                return False
+            elif (waited_s := trio.current_time() - arrived_s) > SLOW_S and source.replace_slow(
+                found, by_any_rank=waited_s > VERY_SLOW_S
+            ):
+                break
+        return True
+
+    async def _try_block(self, file: PartialFile, block: int, source: ReplicaReader) -> bool:
+        """Asks any copies for a block, in concurrent ranges. Returns whether it has arrived intact."""
+        offset, length = file.extent(block)
         starts = iter(range(offset, offset + length, RANGE_BYTES))
+        # without a piece table, a large block can be verified only when all its ranges have arrived
+        of_range, of_block = (file.digests, None) if length <= RANGE_BYTES else (None, file.digests)
+        checksum, missing_bytes = BlockChecksum(offset), length
         errors: list[Unreadable] = []
-        stream = StreamedBlock(offset, length, partial(_write_unless_closed, file))
 
-        def receive(start: int, found: StoredObject) -> Buffer | bytes | None:
-            if file.is_closed:
-                return None
-            if digest := self._try_stream(stream, length, found):
-                return digest
-            buffer = self.take_buffer(length, RANGE_BYTES)
-            view = memoryview(buffer)[: offset + length - start]
-            self._store.read_into(found.key, start, view, found.etag)
-            return buffer
-
-        def keep(start: int, answer: Buffer | bytes | None) -> None:
-            if isinstance(answer, bytes):
-                checksum.streamed = answer
-                return
-            if answer is None or (fd := file.descriptor()) is None:
-                return
-            try:
-                view = memoryview(answer)[: offset + length - start]
-                write_range(file, fd, view, start)
-                if file.digests is not None:
-                    checksum.add(fd, start, view)
-            finally:
-                self.return_buffer(answer)
-                os.close(fd)
+        def add_to_checksum(offsets: range, is_intact: bool) -> None:
+            if of_block is not None and (fd := file.descriptor()) is not None:
+                try:
+                    with self.windows.lend(RANGE_BYTES, length) as window:
+                        checksum.add(fd, offsets, window)
+                finally:
+                    os.close(fd)
 
         async def download_some() -> None:
+            nonlocal missing_bytes
             for start in starts:
                 if errors or file.is_closed:
                     return
+                offsets = range(start, min(start + RANGE_BYTES, offset + length))
+                stream = StreamedRange(offsets, partial(_write_unless_closed, file), of_range)
+                receive = partial(self._receive, file, stream)
+                request = CopyRequest(receive, partial(add_to_checksum, offsets), stream.cut)
                 try:
                     timeout_s = self._options.read_timeout_s
-                    request = CopyRequest(partial(receive, start), partial(keep, start), stream.end)
                     await source.call_with_retries(request, timeout_s=timeout_s, what="reading")
                 except Unreadable as error:
                     errors.append(error)
+                missing_bytes -= stream.done - start
 
         with trio.CancelScope() as scope:
             file.scopes.add(scope)
@@ -270,7 +313,7 @@ class BlockDownloader:
                 file.scopes.remove(scope)
         if errors and not scope.cancel_called:
             raise errors[0]
-        return checksum
+        return not missing_bytes and (not of_block or checksum.digest() == of_block.block(block))
 
 
 def _write_unless_closed(file: PartialFile, view: memoryview, offset: int) -> None:

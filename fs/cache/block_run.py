@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 import trio
 
 from fs.cache.streamed_range import StreamedRange
@@ -19,11 +22,27 @@ class BlockRun:
         self.stream: StreamedRange | None = None
         self.awaited: set[int] = set()
         self.has_news = trio.Event()
+        self._token = trio.lowlevel.current_trio_token()
 
     @property
     def arriving(self) -> int:
         """The first block that is not verified."""
         return self.next if self.stream is None else -(-self.stream.done // MIN_BLOCK_BYTES)
+
+    @contextlib.contextmanager
+    def receiving(self, stream: StreamedRange) -> Iterator[None]:
+        self.stream = stream
+        try:
+            yield
+        finally:
+            stream.cut()  # a thread that waits for a silent node outlives the run
+            self.stream = None
+
+    def note_arrival(self) -> None:
+        """The stream's thread calls it after each block."""
+        if self.arriving - 1 in self.awaited and self.arriving < self.end:
+            with contextlib.suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self.wake)
 
     def wake(self) -> None:
         self.has_news.set()

@@ -5,7 +5,7 @@ Invariants:
   ahead. Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not
   cancel the download.
 - The file with the fewest running downloads is next, so a file on a slow node does not keep all requests.
-- Queued neighbours are downloaded as one run (fs.cache.run_download). Runs from the store leave no request unused.
+- Queued neighbours are downloaded as one run (fs.cache.block_download). Runs from the store leave no request unused.
 - A reader that jumps into a run does not wait for the blocks before its own: the run ends there.
 """
 
@@ -27,7 +27,6 @@ from fs.cache.read_buffer import ReadBuffer
 from fs.cache.replica_reader import (
     Unreadable,
 )
-from fs.cache.run_download import RunDownload
 from fs.errors import FsError
 from fs.storage.base import RangeReader
 
@@ -207,28 +206,19 @@ class DownloadQueue:
             self._running_requests -= requests
         self._start_queued()
         if not self._running_requests:
-            self._downloader.free_buffers()
+            self._downloader.windows.free()
 
     async def _download_blocks(self, file: PartialFile, run: BlockRun) -> None:
-        downloader, publish = self._downloader, partial(self._publish, file, run)
-        count = await downloader.name_nodes(file, range(run.next, run.end))
-        self._cut(file, run, run.next + count)
-        self._start_queued()
+        def keep_only(count: int) -> None:
+            self._cut(file, run, run.next + count)
+            self._start_queued()
+
+        publish = partial(self._publish, file, run)
+        keep_only(await self._downloader.name_nodes(file, range(run.next, run.end)))
         while run.next < run.end and not file.is_closed:
-            first = await downloader.find(file, run.next)
-            source = downloader.reader_for(file, first)
-            # a node that is still downloading passes on one block after the other
-            if run.end - run.next > 1 and not (first and first.is_downloading):
-                if found := source.copy_for_run():
-                    download = RunDownload(self._arena, file, run, source, found)
-                    if await download.run(self._store, downloader, publish):
-                        return
-                self._cut(file, run, run.next + 1)
-                self._start_queued()
-            if run.next < run.end and not file.is_closed:
-                await downloader.download(file, run.next, source)
-                await self._files.write_back(file)
-                publish(run.next + 1)
+            end = await self._downloader.download(file, run, publish, keep_only)
+            await self._files.write_back(file)
+            publish(end)
 
     def _publish(self, file: PartialFile, run: BlockRun, end: int) -> None:
         """Lets readers have the blocks of a run before *end*, which are verified."""

@@ -1,8 +1,8 @@
 """Sends one request to further copies of a file while the first is late, and uses the first answer.
 
 Invariants:
-- Only the first answer is passed to `CopyRequest.keep`. So two copies never write the same range, and an answer that
-  arrives after the request has ended changes nothing.
+- Only the first answer is passed to `CopyRequest.keep`. An answer that arrives after the request has ended changes
+  nothing.
 - A late call is not ended: it may still be the first to succeed. The request fails only when all its calls have failed.
 - Each copy is asked at most once.
 - A call that has lost keeps its thread until its own time limit, but no slot. So it delays no later request.

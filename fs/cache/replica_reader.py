@@ -41,6 +41,7 @@ from fs.storage.base import (
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import has_grown
 from fs.storage.object_metadata import parse_metadata
+from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.storage.retry import Backoff
 from fs.types import Attr
 
@@ -231,9 +232,16 @@ class ReplicaReader:
         self._slow[found.key] = by_any_rank or self._slow.get(found.key, False)
         return self._order_for_runs(self.copy_for_run() or found) < self._order_for_runs(found)
 
-    def ask_first(self, found: StoredObject) -> None:
-        """Tries a copy once before the others."""
-        self._first = found, self._slots
+    def note_failed_run(self, failure: Failure) -> None:
+        """Records that a request for many blocks has failed."""
+        found, is_damaged = failure.copy, isinstance(failure.error, TransferDamaged)
+        if is_damaged and found.key.startswith(REPLICA_PREFIX):
+            # A writer there may have changed the file since the request. Then it refuses the next one.
+            self._first = found, self._slots
+            return
+        level = logging.WARNING if is_damaged else logging.DEBUG
+        log.log(level, "%s: %s; retrying", self._store.url(found.key), failure.error)
+        self.note_failure(failure)
 
     def slots_of(self, found: StoredObject) -> tuple[trio.CapacityLimiter, trio.CapacityLimiter]:
         """Returns the limiters of the requests to a copy, and of their threads."""

@@ -1,92 +1,164 @@
-"""Moves a long range of a copy into a file in one thread, so that the event loop has no work for each piece.
+"""Moves a range of a copy into a file in one thread, so that the event loop has no work for each piece.
 
 Invariants:
-- Pieces of MIN_BLOCK_BYTES arrive in order. One is *done* when it is written, and its checksum is accepted.
-- A piece that is done is never written again, also if a request is repeated.
+- Pieces of MIN_BLOCK_BYTES arrive in order. One is *done* when all of it came from one answer, has the expected
+  checksum, and is written.
+- A piece that is done is never written again: not by a repeated request, and not by a late copy.
+- Several copies may be asked at once. One call at a time writes bytes while they arrive, and are still in the CPU's
+  cache. The others write only whole pieces, after their check.
 - After `cut` has returned, no byte is written behind the new end. So another download can take over from there.
+- The window of a call that has failed is not used again: a mover may still write into it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable
-from typing import cast
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import NamedTuple, Protocol, cast
 
 import xxhash
 
-from fs.cache.streamed_block import WINDOW_BYTES, Overtaken, RangeSink, ReplicaStreamer, WriteFailed
 from fs.storage.base import RangeReader
-from fs.storage.checksums import MIN_BLOCK_BYTES
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests
+from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer
 from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.threads import untouched_buffer
+
+WINDOW_BYTES = 2 << 20  # a whole record (replicator.transport.records), which saves a copy
 
 
-def window_bytes_for(key: str) -> int:
-    """Returns the size of the buffer through which a copy is read."""
-    return WINDOW_BYTES if key.startswith(REPLICA_PREFIX) else MIN_BLOCK_BYTES
+class RangeSink(NamedTuple):
+    """Receives *size_bytes* through *window*.
+
+    *take* gets each filled window, with its position in the range. A repeated request starts at 0 again.
+    """
+
+    size_bytes: int
+    window: memoryview
+    take: Callable[[int, memoryview], None] = lambda position, data: None
+
+    def part(self, start: int, most_bytes: int) -> RangeSink:
+        """Returns a sink for the bytes from *start* on."""
+        take = (lambda position, data: self.take(start + position, data)) if start else self.take
+        return RangeSink(min(most_bytes, self.size_bytes - start), self.window, take)
+
+
+class ReplicaStreamer(Protocol):
+    """A further method of each fs.storage.base.RangeReader that reads replicas."""
+
+    def stream(self, key: str, offset: int, sink: RangeSink) -> None:
+        """Passes a range of a replica to *sink*. Raises StoreError."""
+
+
+class Windows:
+    """Keeps the buffers of calls for later ones. Threads can share it."""
+
+    def __init__(self) -> None:
+        self._spare: dict[int, list[Buffer]] = {MIN_BLOCK_BYTES: [], WINDOW_BYTES: []}
+
+    def free(self) -> None:
+        for spare in self._spare.values():
+            spare.clear()
+
+    @contextlib.contextmanager
+    def lend(self, size_bytes: int, range_bytes: int) -> Iterator[memoryview]:
+        """Yields a shared buffer of *size_bytes*; for a short range, a private one of the range's size."""
+        if range_bytes < MIN_MOVED_BYTES:
+            yield memoryview(bytearray(range_bytes))
+            return
+        try:
+            buffer = self._spare[size_bytes].pop()
+        except IndexError:
+            buffer = new_buffer(size_bytes)
+        yield memoryview(buffer)
+        self._spare[size_bytes].append(buffer)
+
+
+class _Ended(Exception):
+    """Ends a call early. It also carries a local OSError through the client, which would blame the other node."""
+
+    def __init__(self, *, is_intact: bool = True, error: OSError | None = None) -> None:
+        self.is_intact, self.error = is_intact, error
 
 
 class StreamedRange:
-    """The bytes from *start* to *end*. The thread calls the three functions.
+    """The bytes at *offsets*. *digests*: the expected checksums, if each piece is a block of them.
 
-    *write* stores bytes at an offset. *accept* gets the offset and the checksum of each piece, and may raise an error.
-    *on_done* is called after that.
+    The threads call *write*, which stores bytes at an offset, and *on_done* with the offset and checksum of each piece.
     """
 
     def __init__(
         self,
-        start: int,
-        end: int,
+        offsets: range,
         write: Callable[[memoryview, int], None],
-        accept: Callable[[int, bytes], None],
-        on_done: Callable[[], None] = lambda: None,
+        digests: Digests | None = None,
+        on_done: Callable[[int, bytes], None] = lambda offset, checksum: None,
     ) -> None:
-        self._start = self.done = start
-        self._end = self._asked_end = end
+        self._offsets = offsets
+        self.done, self._end = offsets.start, offsets.stop
         self._write = write
-        self._accept = accept
+        self._digests = digests
         self._on_done = on_done
-        self._state = xxhash.xxh3_128()
-        self._lock = threading.Lock()
+        self._streaming = threading.Lock()
+        self._writing = threading.RLock()  # `on_done` may cut
 
     def cut(self, end: int = 0) -> None:
         """Ends the range at the start of a piece, or after the pieces that are done. Waits for a running write."""
-        with self._lock:
+        with self._writing:
             self._end = max(self.done, min(self._end, end))
 
-    def receive(self, source: RangeReader, key: str, etag: str | None, window: memoryview) -> None:
-        """Blocks until the range has ended. Raises StoreError, and the errors of *write* and *accept*."""
-        try:
-            with contextlib.suppress(Overtaken):
-                if key.startswith(REPLICA_PREFIX):
-                    sink = RangeSink(self._asked_end - self._start, window, self._take)
-                    cast(ReplicaStreamer, source).stream(key, self._start, sink)
-                    return
-                while data := window[: self._end - self.done]:
-                    source.read_into(key, self.done, data, etag)
-                    self._take(self.done - self._start, data)
-        except WriteFailed as failure:
-            raise failure.args[0] from None
+    def receive(
+        self, source: RangeReader, key: str, etag: str | None, windows: Windows | None = None
+    ) -> bool:
+        """Blocks until the range has ended. Returns False at a wrong checksum. Raises StoreError, and as *write*."""
+        start, size_bytes = self._offsets.start, len(self._offsets)
+        take, is_replica = partial(self._take, xxhash.xxh3_128()), key.startswith(REPLICA_PREFIX)
+        with contextlib.ExitStack() as held:
+            window_bytes = MIN_BLOCK_BYTES
+            if is_replica and self._streaming.acquire(blocking=False):
+                held.callback(self._streaming.release)
+                window_bytes = WINDOW_BYTES
+            if windows is None:
+                window = untouched_buffer(window_bytes)
+            else:
+                window = held.enter_context(windows.lend(window_bytes, size_bytes))
+            try:
+                if is_replica:
+                    sink = RangeSink(size_bytes, window, take)
+                    cast(ReplicaStreamer, source).stream(key, start, sink)
+                    return self.done == self._end
+                while (offset := self.done) < (end := self._end):
+                    source.read_into(key, offset, data := window[: end - offset], etag)
+                    take(offset - start, data)
+            except _Ended as ended:
+                if ended.error is not None:
+                    raise ended.error from None
+                return ended.is_intact
+        return True
 
-    def _take(self, position: int, data: memoryview) -> None:
-        offset = self._start + position
-        if offset < self.done:
-            return
-        if offset == self.done:
-            self._state.reset()
-        self._state.update(data)
+    def _take(self, state: xxhash.xxh3_128, position: int, data: memoryview) -> None:
+        offset, stop = self._offsets.start + position, self._offsets.stop
         end = offset + len(data)
-        with self._lock:
-            if end > self._end:
-                raise Overtaken
+        if not position % MIN_BLOCK_BYTES:
+            state.reset()
+        state.update(data)
+        with self._writing:
+            piece, digests = self.done, self._digests
+            if end > self._end or piece == self._end:
+                raise _Ended
+            if offset < piece:
+                return
+            checksum = state.digest() if end in (piece + MIN_BLOCK_BYTES, stop) else None
+            if checksum and digests and checksum != digests.block(piece // digests.block_bytes):
+                raise _Ended(is_intact=False)
             try:
                 self._write(data, offset)
             except OSError as error:
-                raise WriteFailed(error) from None
-            if end < self.done + MIN_BLOCK_BYTES and end < self._asked_end:
-                return
-            self._accept(self.done, self._state.digest())
-            self.done = end
-        self._on_done()
-        if self.done == self._end < self._asked_end:
-            raise Overtaken
+                raise _Ended(error=error) from None
+            if checksum:
+                self.done = end
+                self._on_done(piece, checksum)
+                if end == self._end < stop:
+                    raise _Ended

@@ -18,11 +18,11 @@ from typing import Protocol
 import trio
 
 from fs.cache.arena import Arena
-from fs.cache.streamed_range import StreamedRange, window_bytes_for
+from fs.cache.streamed_range import StreamedRange
 from fs.errors import FsError
 from fs.storage.base import RangeReader
 from fs.storage.checksums import MIN_BLOCK_BYTES
-from fs.threads import run_in_thread, untouched_buffer
+from fs.threads import run_in_thread
 
 _NO_ROOM = "not enough free memory on this node"
 _reservations = itertools.count(
@@ -90,14 +90,12 @@ class Draft:
             return
         if os.fstat(self.fd).st_size < offsets.stop:
             os.ftruncate(self.fd, offsets.stop)  # tmpfs uses huge pages only within the size
-        stream = StreamedRange(offsets.start, offsets.stop, self._write, self.checksums.__setitem__)
-
-        def receive() -> None:
-            stream.receive(reader, key, etag, untouched_buffer(window_bytes_for(key)))
-
+        stream = StreamedRange(offsets, self._write, on_done=self.checksums.__setitem__)
         self._streams.add(stream)
         try:
-            await run_in_thread(receive, limiter=limiter, abandon_on_cancel=True)
+            await run_in_thread(
+                stream.receive, reader, key, etag, limiter=limiter, abandon_on_cancel=True
+            )
         finally:
             stream.cut()
             self._streams.remove(stream)

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from fs.cache.replica_reader import StillHashing
-from fs.cache.streamed_block import RangeSink
+from fs.cache.streamed_range import RangeSink
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import (
     ObjectInfo,

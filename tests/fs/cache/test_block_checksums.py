@@ -22,5 +22,6 @@ def test_ranges_in_any_order_give_the_same_checksum():
             for start in starts:
                 piece = bytearray(data[start : start + PIECE])
                 os.pwrite(file.fileno(), piece, 5 * PIECE + start)
-                checksum.add(file.fileno(), 5 * PIECE + start, memoryview(piece))
+                offsets = range(5 * PIECE + start, 5 * PIECE + start + len(piece))
+                checksum.add(file.fileno(), offsets, memoryview(bytearray(PIECE)))
         assert checksum.digest() == digest(data)

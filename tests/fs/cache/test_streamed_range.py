@@ -10,7 +10,7 @@ import trio
 
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import CopyRank
-from fs.cache.streamed_block import StreamedBlock
+from fs.cache.streamed_range import StreamedRange
 from fs.storage.base import StoreError
 from fs.storage.piece_tables import REPLICA_PREFIX
 from replicator.transport.peer_client import PeerKey
@@ -108,7 +108,7 @@ def test_full_arena_does_not_count_against_the_sender(tmp_path):
     def test():
         peers, key = a.peers(), PeerKey("a", INO, FILE_VERSION).text()
         with pytest.raises(OSError, match="no space"):
-            StreamedBlock(0, MIB, write).try_receive(peers, key, memoryview(bytearray(MIB)))
+            StreamedRange(range(MIB), write).receive(peers, key, None)
         assert not peers.is_failing("a")
 
     a.serve(test)
