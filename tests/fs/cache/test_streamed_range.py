@@ -1,5 +1,6 @@
 """A block from another node is written while it arrives. Late, broken and wrong answers leave nothing behind."""
 
+import contextlib
 import errno
 import random
 import threading
@@ -8,10 +9,12 @@ from unittest import mock
 import pytest
 import trio
 
+from fs.cache import streamed_range
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import CopyRank
 from fs.cache.streamed_range import StreamedRange
 from fs.storage.base import StoreError
+from fs.storage.checksums import Digests, digest
 from fs.storage.piece_tables import REPLICA_PREFIX
 from replicator.transport.peer_client import PeerKey
 from tests.replicator.transport.test_peers import FILE_VERSION, INO, Holder
@@ -97,6 +100,59 @@ def test_only_the_verified_answer_stays_in_the_file(tmp_path, send):
     finally:
         store.is_read.set()
         node.close()
+
+
+class Rivals:
+    """Copies that lie, break off and start again. Between two windows, another one is asked or the range is cut."""
+
+    def __init__(self, rng):
+        self.rng, self.data, self.calls_left = rng, rng.randbytes(rng.randrange(9, 50)), 8
+        self.file, self.end = bytearray(len(self.data)), len(self.data)
+        checksums = b"".join(digest(self.data[at : at + 8]) for at in range(0, self.end, 8))
+        self.range = StreamedRange(range(8, self.end), self.write, Digests(self.end, 8, checksums))
+
+    def write(self, data, offset):
+        assert self.range.done <= offset <= self.end - len(data)
+        self.file[offset : offset + len(data)] = data
+
+    def ask(self):
+        self.calls_left -= 1
+        with contextlib.suppress(StoreError):
+            self.range.receive(self, self.rng.choice([REPLICA_PREFIX, "object"]), None)
+
+    def read_into(self, key, offset, window, etag):
+        window[:] = self.data[offset : offset + len(window)]
+        (event,) = self.rng.choices(["none", "lie", "rival", "break", "cut"], [20, 6, 8, 2, 1])
+        if event == "lie":
+            window[0] ^= 1
+        elif event == "rival" and self.calls_left:
+            self.ask()
+        elif event == "break":
+            raise StoreError("connection closed by peer")
+        elif event == "cut":
+            self.end = min(self.end, 8 * self.rng.randrange(6))
+            self.range.cut(self.end)
+
+    def stream(self, key, offset, sink):
+        for size_bytes in (self.rng.randrange(sink.size_bytes), sink.size_bytes):
+            for position in range(0, size_bytes, len(sink.window)):
+                window = sink.window[: sink.size_bytes - position]
+                self.read_into(key, offset + position, window, None)
+                sink.take(position, window)
+
+
+def test_pieces_that_are_done_have_the_right_bytes(monkeypatch):
+    monkeypatch.setattr(streamed_range, "MIN_BLOCK_BYTES", 8)
+    monkeypatch.setattr(streamed_range, "WINDOW_BYTES", 2)
+    complete = 0
+    for seed in range(500):
+        rivals = Rivals(random.Random(seed))
+        while rivals.calls_left:
+            rivals.ask()
+        done = rivals.range.done
+        assert rivals.file[8:done] == rivals.data[8:done], seed
+        complete += done == len(rivals.data)
+    assert complete > 250
 
 
 def test_full_arena_does_not_count_against_the_sender(tmp_path):
