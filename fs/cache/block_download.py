@@ -217,11 +217,16 @@ class BlockDownloader:
             nursery.cancel_scope.cancel()
 
         async with contextlib.nullcontext() if is_replica else slots:
+            if (fd := file.descriptor()) is None:
+                return True
             offsets = range(run.next * RANGE_BYTES, min(file.size, run.end * RANGE_BYTES))
-            stream = StreamedRange(
-                offsets, partial(_write_unless_closed, file), file.digests, on_done
-            )
-            with self._reserving(RANGE_BYTES), run.receiving(stream):
+            stream = StreamedRange(offsets, partial(write_range, file, fd), file.digests, on_done)
+            with (
+                contextlib.ExitStack() as held,
+                self._reserving(RANGE_BYTES),
+                run.receiving(stream),
+            ):
+                held.callback(self._arena.reclaimer.close, fd)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(watch)
                     try:
