@@ -160,6 +160,7 @@ class ObjectCheck:
     def __init__(
         self, transfer: TransferContext, records: ObjectRecords, activity: StoreActivity
     ) -> None:
+        self.requeued = 0  # objects that were to be uploaded again
         self._store = transfer.store
         self._transfer = transfer
         self._objects = transfer.objects
@@ -229,6 +230,7 @@ class ObjectCheck:
             log.warning(
                 "%s was deleted or replaced in the object store; it counts as not uploaded", url
             )
+            self.requeued += 1
             self._records.upload_again(found)
 
     async def _has_other_object(self, found: StoredObject) -> bool:

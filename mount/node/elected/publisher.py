@@ -125,6 +125,7 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
             answer = await summarize_unsaved(node, key, WaitAnswer)
             answer.timed_out = not answer.skipped_count
             return _with_progress(node, answer, key)
+        requeued = uploads.object_check.requeued  # another check may find a missing object first
         with trio.move_on_after(MANIFEST_S):
             await durability.publisher.wait_until(lambda: durability.is_settled(key))
         objects = durability.transfer.objects.at_or_below(key)
@@ -134,7 +135,7 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
         if lost := uploads.object_check.lost(missing):
             text = "lost: neither the object store nor a live node has it"
             raise StoreError(f"{visible(lost[0], node.vfs.index, 'key')}: {text}")
-        if not missing:
+        if not missing and requeued == uploads.object_check.requeued:
             return WaitAnswer()
         await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again
 

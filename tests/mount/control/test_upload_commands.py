@@ -13,6 +13,7 @@ import trio
 import trio.testing
 
 from fs.errors import CkptfsError
+from fs.integrity.object_check import ObjectCheck
 from fs.posix.overrides import PERSIST
 from fs.storage.base import StoreError, StoreRefused
 from fs.storage.checksums import digest
@@ -53,6 +54,27 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
             assert store.head("run/b").size == 1
             again = await node.ask("wait", "run/a", timeout_s=0.0)
             assert not again.timed_out
+
+    run(main)
+
+
+def test_wait_awaits_an_object_that_another_check_has_just_missed(tmp_path, monkeypatch) -> None:
+    store, check = MemoryStore(), ObjectCheck.check
+
+    async def check_second(self, objects):
+        await check(self, objects)
+        return await check(self, objects)
+
+    async def main() -> None:
+        node = CommandNode(tmp_path, store)
+        async with node.serving():
+            await node.write("a", b"data")
+            await node.drained()
+            store.delete("a")
+            store.plan.delay(0.2, "put", times=1)
+            monkeypatch.setattr(ObjectCheck, "check", check_second)
+            assert not (await node.ask("wait", "a", timeout_s=DEADLINE_S)).timed_out
+            assert store.head("a").size == 4
 
     run(main)
 
