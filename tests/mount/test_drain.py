@@ -75,6 +75,7 @@ def test_pending_uploads_include_unrecorded_writes(tmp_path: Path) -> None:
 
 
 def test_discard_of_a_kept_arena(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir("/")  # as umount does, but only for this test
     monkeypatch.setenv("CKPTFS_RUN_DIR", str(tmp_path))
     kept = kept_arena(tmp_path, MemoryStore())
     with pytest.raises(lifecycle.NotDurable, match="memory:"):
