@@ -114,7 +114,7 @@ def test_log_does_not_wait_for_a_slow_checkpoint(node, root, cost, monkeypatch):
         async with node.running():
             try:
                 for text in (b"12", b"123"):
-                    await node.settled()
+                    await node.settled(is_blocked=True)
                     await node.write("train.log", text, truncate=False)
                     while not log.exists() or log.read_bytes() != text:  # noqa: ASYNC110
                         await trio.sleep(0.01)

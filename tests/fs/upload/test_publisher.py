@@ -608,7 +608,7 @@ def test_checkpoints_become_durable_despite_slow_uploads(
                 assert step < 400, "the newest durable checkpoint does not advance"
                 name = f"step_{step}"
                 await node.mkdir(top + name)
-                await node.write(f"{top}{name}/__0_0.distcp", bytes([step]) * (2 * MIB))
+                await node.write(f"{top}{name}/__0_0.distcp", step.to_bytes(2) * MIB)
                 await node.write(f"{top}{name}/.metadata", b'["__0_0.distcp"]')
                 await node.write(f"{top}latest.tmp", name.encode())
                 await node.rename(f"{top}latest.tmp", f"{top}latest")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +13,7 @@ import trio
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.policy.rules import Policy, Rule
-from fs.upload.context import TransferSizes
+from fs.upload.context import TransferContext, TransferSizes
 from tests.support.nodes.durable_node import OP, DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.waiting import DEADLINE_S
@@ -52,6 +53,13 @@ async def save(node: DurableNode, name: str, parts: int = 2) -> None:
     for part in range(parts):
         await node.write(f"{name}/part{part}", f"{name} {part}".encode())
     await node.settled()
+
+
+async def look_ahead(node: DurableNode, minutes: int) -> None:
+    """Lets the rules decide as if some time had passed."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TransferContext, "now_ns", lambda _: time.time_ns() + minutes * 60 * 10**9)
+        await node.settled()
 
 
 def steps(store: MemoryStore) -> set[str]:
@@ -101,11 +109,12 @@ def test_every_duration_uploads_the_newest_when_it_is_due(
     async def body(node: DurableNode) -> None:
         for step in range(1, 4):
             await save(node, f"step_{step}")
+        await look_ahead(node, 28)
         assert steps(store) == {"step_1"}
-        while steps(store) != {"step_1", "step_3"}:  # noqa: ASYNC110 (no event for it)
-            await trio.sleep(0.05)
+        await look_ahead(node, 30)
+        assert steps(store) == {"step_1", "step_3"}
 
-    with_node(tmp_path, store, [Rule("**", "every 3s")], body)
+    with_node(tmp_path, store, [Rule("**", "every 30m")], body)
 
 
 def test_latest_skips_superseded_checkpoints(tmp_path: Path, store: MemoryStore) -> None:
@@ -156,11 +165,12 @@ def test_max_age_uploads_a_held_checkpoint(tmp_path: Path, store: MemoryStore) -
     async def body(node: DurableNode) -> None:
         for step in range(1, 4):
             await save(node, f"step_{step}")
+        await look_ahead(node, 18)
         assert steps(store) == {"step_1"}
-        await trio.sleep(2.5)
+        await look_ahead(node, 20)
         assert steps(store) == {"step_1", "step_3"}
 
-    with_node(tmp_path, store, [Rule("**", "every 1h", max_age="2s")], body)
+    with_node(tmp_path, store, [Rule("**", "every 1h", max_age="20m")], body)
 
 
 def test_a_pointer_waits_for_its_checkpoint(tmp_path: Path, store: MemoryStore) -> None:
@@ -310,12 +320,13 @@ def test_a_rewritten_file_is_uploaded_once_per_interval(tmp_path: Path, store: M
         for count in range(4):
             await node.write("run/last.pt", b"%d" % count)
             await node.settled()
+        await look_ahead(node, 28)
         assert contents(store)["run/last.pt"] == b"0"
         assert await states(node, "run/last.pt") == ["held"]
-        await trio.sleep(4.2)
+        await look_ahead(node, 30)
         assert contents(store)["run/last.pt"] == b"3"
 
-    with_node(tmp_path, store, [Rule("run", "every 3s")], body)
+    with_node(tmp_path, store, [Rule("run", "every 30m")], body)
 
 
 def test_decisions_survive_a_worker_restart(tmp_path: Path, store: MemoryStore) -> None:

@@ -30,7 +30,7 @@ OP = Op(0, 0)
 MIB = 1 << 20
 LOOKS = 6
 CUT_S = 3.0  # longest wait for a cut, which half a save does not get
-ROUND_S = 0.05  # longest wait for a round, which can itself wait for the test
+ROUND_S = 0.05  # longest wait for the keeper, and for a round that fails or is blocked
 
 
 def resources_of(index: Index, arena: Arena, store: ObjectStore | None, **fields: Any) -> Resources:
@@ -106,8 +106,11 @@ class DurableNode:
         left = [(each.key, self.differences.decisions.get(each.key)) for each in self.differences]
         raise AssertionError(f"not uploaded after {DEADLINE_S} s: {left}")
 
-    async def settled(self) -> None:
-        """Waits until the publisher has looked at all changes a few times, however slow the machine is."""
+    async def settled(self, *, is_blocked: bool = False) -> None:
+        """Waits until the publisher has looked at all changes a few times, however slow the machine is.
+
+        *is_blocked*: an upload waits for the test.
+        """
         publisher = self.publisher
         cut_by_s = trio.current_time() + CUT_S
         for _ in range(LOOKS):
@@ -118,6 +121,10 @@ class DurableNode:
             with trio.move_on_at(cut_by_s):
                 while self.schedule.uncut:  # noqa: ASYNC110
                     await trio.sleep(0.002)
+            while (publisher._rounds or publisher.claimed) and not is_blocked:
+                if self.schedule.uncut or self.transfer.caller.troubles:
+                    break
+                await trio.sleep(0.002)
             with trio.move_on_after(ROUND_S):
                 while publisher._rounds or not self.schedule.book.is_settled(""):  # noqa: ASYNC110
                     await trio.sleep(0.002)
