@@ -33,6 +33,7 @@ from fs.storage.base import RangeReader
 log = logging.getLogger("ckptfs.fetch")
 
 FAILED_KEPT_S = 2.0  # the kernel repeats reads that failed in its readahead
+GATHER_S = 0.1
 MAX_RUN_BLOCKS = 32
 NODE_RUN_BLOCKS = 4  # at least: a node sends them in the time that the store needs for one
 NEAR_BLOCKS = 2  # a sequential reader waits for the arriving block of a run, or for the next
@@ -167,6 +168,14 @@ class DownloadQueue:
 
     def _request_count(self, file: PartialFile, block: int) -> int:
         return min(self._concurrency, -(-file.extent(block)[1] // RANGE_BYTES))
+
+    async def gather(self, file: PartialFile, blocks: range) -> None:
+        """Waits briefly for those *blocks* that come in one run with the first. Their reader then asks only once."""
+        if blocks.start in file.downloads and file.comes_from_nodes:
+            run = file.run_of(blocks.start)
+            run.note_waiter(last := min(run.end, blocks.stop) - 1)
+            with trio.move_on_after(GATHER_S):
+                await file.downloads[last].wait()
 
     async def fetch_block(
         self, file: PartialFile, block: int, deadline_s: float, *, is_read: bool = True

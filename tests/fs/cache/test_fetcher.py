@@ -124,6 +124,33 @@ def test_sequential_reads_download_ahead_in_parallel(make: Make) -> None:
     run(make(), test)
 
 
+def test_direct_readers_get_only_verified_blocks(make: Make) -> None:
+    data = 3 * DATA
+
+    async def test(node: FetchNode) -> None:
+        def spoil(offset: int, view: memoryview) -> None:
+            view[0] ^= offset == 40 * MIB
+
+        async def ask(offset: int) -> int:
+            fd, offsets = await node.fetcher.fetch_for_direct(ino, offset, 64 << 10)
+            assert os.pread(fd, len(offsets), offsets.start) == data[offset : offsets.stop]
+            await node.idle()
+            return offsets.stop
+
+        ino = await node.remote("f", data)
+        await node.open(ino)
+        node.store.spoil = spoil
+        end = await ask(0)
+        assert len(node.store.reads) == 2, "a header has started a deep readahead"
+        assert await ask(end) <= 40 * MIB
+        assert {read[1] for read in node.store.reads} == {*range(0, len(data), 8 * MIB)}
+        assert await ask(24 * MIB) == 40 * MIB
+        with pytest.raises(FsError):
+            await ask(40 * MIB)
+
+    run(make(), test)
+
+
 def test_transfers_sets_the_number_of_downloads(make: Make) -> None:
     count = 12
 
