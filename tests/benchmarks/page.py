@@ -13,6 +13,7 @@ LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "pl
 _NO_CPU = "(?!CPU time)"
 # the parts that docs/benchmarks.md shows, each with a pattern for the start of its rows
 SHOWN = {
+    "node": "",
     "ranks": _NO_CPU,
     "ranks_limited": _NO_CPU,
     "zarr": _NO_CPU,
@@ -70,11 +71,11 @@ def table(result, shown=""):
 
 
 def _duel(result, name):
-    """Returns the cells of both lanes, and of the fastest rival. The winner is bold."""
+    """Returns the cells of ckptfs, and of the fastest rival. The winner is bold."""
     (row,) = (row for row in result.rows if row.name == name)
     rivals = sorted((each for each in measures.RIVALS if row.samples.get(each)), key=row.median)
-    systems = ["ckptfs", "plain lane", *rivals[:1]]
-    cells = ["", "", ""]
+    systems = ["ckptfs", *rivals[:1]]
+    cells = ["", ""]
     for column, system in enumerate(systems):
         mark = "**" if system == min(systems, key=row.median) else ""
         cells[column] = f"{mark}{row.median(system):.2f} s{mark}" + f" ({system})" * (
@@ -87,10 +88,9 @@ def beside_rivals(results):
     """Returns a table that compares ckptfs with the best rival of the race; "" if a part is missing."""
     if not {*_STORES, *_KILLS} <= results.keys():
         return ""
-    others = "plain lane", "fastest rival"
     lines = [
-        ["", "store in RAM: ckptfs", *others, "store of 100 MB/s: ckptfs", *others],
-        ["---"] * 7,
+        ["", "store in RAM: ckptfs", "fastest rival", "store of 100 MB/s: ckptfs", "fastest rival"],
+        ["---"] * 5,
     ]
     for label, name, parts in RIVAL_HEADLINES:
         fast, limited = (_duel(results[part], name) for part in parts)

@@ -71,13 +71,12 @@ class Part(NamedTuple):
 _TINY = "--size-mib 8 --rounds 1"
 _RACE, _TINY_RACE = "python -m tests.benchmarks.race", "--mib 8 --files 9 --rounds 1"
 _RANKS = f"{_RACE} --workload ranks --mib 672"
-_KILL = f"{_RACE} --workload kill --mib 256 --files 300 --also 'plain lane'"
+_KILL = f"{_RACE} --workload kill --mib 256 --files 300"
 _SERIAL, _TINY_SERIAL = "python -m tests.benchmarks.serial --previous", "--mib 24 --rounds 1"
 PARTS = {
-    "ranks": Part(f"{_RANKS} --also 'plain lane'", _TINY_RACE, limit_s=900),
-    "ranks_limited": Part(
-        f"{_RANKS} --store-mb-s 100 --also 'plain lane'", _TINY_RACE, limit_s=900
-    ),
+    "node": Part(f"{_RACE} --workload node --mib 672", _TINY_RACE, limit_s=600),
+    "ranks": Part(_RANKS, _TINY_RACE, limit_s=900),
+    "ranks_limited": Part(f"{_RANKS} --store-mb-s 100", _TINY_RACE, limit_s=900),
     "zarr": Part(f"{_RACE} --workload zarr --mib 64", _TINY_RACE, limit_s=600),
     "race": Part(f"{_RACE} --mib 256 --files 300", _TINY_RACE, limit_s=1200),
     "kill": Part(_KILL, _TINY_RACE, limit_s=600),

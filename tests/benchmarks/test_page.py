@@ -37,7 +37,7 @@ def test_results_replace_their_own_figures_and_no_prose():
 
 def test_the_readme_names_the_best_rival_for_each_store():
     def result(ours_s):
-        samples = {"ckptfs": [ours_s], "plain lane": [5], "JuiceFS": [4], "rclone": [2], "s3fs": []}
+        samples = {"ckptfs": [ours_s], "JuiceFS": [4], "rclone": [2], "s3fs": []}
         return Result([Row(name, "s", False, samples) for _, name, _ in page.RIVAL_HEADLINES])
 
     text = page.beside_rivals(
@@ -48,5 +48,5 @@ def test_the_readme_names_the_best_rival_for_each_store():
             "ranks_limited": result(1),
         }
     )
-    cells = "| 3.00 s | 5.00 s | **2.00 s** (rclone) | **1.00 s** | 5.00 s | 2.00 s (rclone) |"
+    cells = "| 3.00 s | **2.00 s** (rclone) | **1.00 s** | 2.00 s (rclone) |"
     assert text.count(cells) == 6

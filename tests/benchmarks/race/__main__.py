@@ -6,6 +6,7 @@ import random
 import shutil
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import click
 
@@ -14,9 +15,9 @@ from mount.cli.bench.report import BenchReport, Row
 from mount.cli.bench.targets import describe_machine
 from mount.cli.output import json_option
 from tests.benchmarks.race import cpu, measures
-from tests.benchmarks.race.job import Job
-from tests.benchmarks.race.lab import Lab
-from tests.benchmarks.race.systems import SYSTEMS
+from tests.benchmarks.race.job import Job, touch_memory
+from tests.benchmarks.race.lab import Lab, admit_user
+from tests.benchmarks.race.systems import IN_CLUSTER, JOBS, ON_ONE_NODE, SYSTEMS
 from tests.support import harness
 
 
@@ -72,20 +73,33 @@ def save_and_load(job, system, form, directory):
     with cpu.counting(system, job) as saving:
         times_s = job.save(system, form, directory, system.is_safe, system.is_durable)
     reader = system.spare()
-    cpu.settle()
+    cpu.settle(0.1)
     with cpu.counting(system, job) as loading:
         times_s.append(job.load_s(reader, form, directory))
     system.dismiss(reader)
-    shutil.rmtree(system.writer.path / directory)
+    job.remove(system.writer, directory)
     yield from zip(measures.SERIES, times_s, strict=True)
     for step, used_s in (("until durable", saving), ("of the load", loading)):
         yield from ((f"CPU time {step}: {party}", seconds) for party, seconds in used_s.items())
 
 
-def _start(stack, kind, lab):
+def on_one_node(job, system, directory):
+    """Yields the rows of one node, and deletes its files."""
+    rows = {"ranks": measures.RANKS, "safetensors": measures.SAFETENSORS, "mapped": measures.MAPPED}
+    for form, row in rows.items():
+        name = f"{form}_{directory}"
+        cpu.settle(0.1)
+        (took_s,) = job.save(system, form, name)
+        yield row, job.load_s(system.writer, form, name) if form == "mapped" else took_s
+        job.remove(system.writer, name)
+
+
+def _start(stack, kind, lab, job):
     stack.close()
     system = stack.enter_context(contextlib.closing(kind(lab)))
     system.start()
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(job.warm_up, [each.trainer for each in system.machines if each.trainer]))
     return system
 
 
@@ -95,19 +109,20 @@ def measure(lab, job, names, workload, rounds, progress):
     with contextlib.ExitStack() as mounts:
         stacks = {name: mounts.enter_context(contextlib.ExitStack()) for name in names}
         starts = {
-            name: functools.partial(_start, stacks[name], SYSTEMS[name], lab) for name in names
+            name: functools.partial(_start, stacks[name], SYSTEMS[name], lab, job) for name in names
         }
         systems = {name: starts[name]() for name in names if is_series}
         for number in range(0 if is_series else 1, rounds + 1):
             for name in random.sample(names, len(names)):
-                progress(f"{name}, round {number}")
-                if is_series:
-                    rows = list(
-                        save_and_load(job, systems[name], workload, f"global_step{number + 1}")
-                    )
+                directory = f"global_step{number + 1}"
+                if workload == "node":
+                    rows = list(on_one_node(job, systems[name], directory))
+                elif is_series:
+                    rows = list(save_and_load(job, systems[name], workload, directory))
                 else:
                     with stacks[name]:
                         rows = list(ONE_FILE[workload](job, starts[name]))
+                progress(f"{name}, round {number}: {[round(value, 4) for _, value in rows[:4]]}")
                 for row, value in rows if number else ():
                     samples.setdefault(row, {each: [] for each in names})[name].append(value)
     order = samples if is_series else filter(samples.__contains__, measures.ONE_FILE)
@@ -116,7 +131,10 @@ def measure(lab, job, names, workload, rounds, progress):
 
 @click.command(help=__doc__)
 @click.option(
-    "--workload", default="file", show_default=True, type=click.Choice([*ONE_FILE, "ranks", "zarr"])
+    "--workload",
+    default="file",
+    show_default=True,
+    type=click.Choice([*ONE_FILE, "ranks", "zarr", "node"]),
 )
 @click.option("--mib", default=256, show_default=True, help="size of a checkpoint")
 @click.option("--files", default=500, show_default=True, help="number of small files, of 16 KiB")
@@ -127,7 +145,12 @@ def measure(lab, job, names, workload, rounds, progress):
 @json_option
 def main(as_json, workload, mib, files, rounds, store_mb_s, only, also):
     formats = ("file", "small") if workload in ONE_FILE else (workload,)
-    wanted = only or ("ckptfs", *also, "JuiceFS", "rclone")
+    possible, wanted = IN_CLUSTER, only or ("ckptfs", *also, "JuiceFS", "rclone")
+    if workload == "node":
+        formats = mib = {"ranks": mib, "safetensors": mib * 2 // 7, "mapped": mib * 2 // 7}
+        possible, wanted = ON_ONE_NODE, only or ON_ONE_NODE
+    if others := sorted({*wanted, *also} - possible.keys()):
+        raise click.UsageError(f"{others[0]!r} cannot run {workload}; choose from {[*possible]}")
     names = [name for name in wanted if all(map(shutil.which, SYSTEMS[name].programs))]
     notes = [f"{name} is not installed" for name in wanted if name not in names]
     if rivals := [f"{name} {SYSTEMS[name].version()}" for name in names if name in measures.RIVALS]:
@@ -138,7 +161,12 @@ def main(as_json, workload, mib, files, rounds, store_mb_s, only, also):
     def run(progress):
         with contextlib.ExitStack() as stack:
             stack.callback(harness.close_all)
-            lab, job = Lab(stack, store_mb_s), Job(stack, mib, files, formats)
+            if JOBS.keys() & names:
+                admit_user()
+            lab = None if workload == "node" else Lab(stack, store_mb_s)
+            # one node needs no memory for copies
+            touch = touch_memory if lab else lambda size_bytes: touch_memory(size_bytes // 3)
+            job = Job(stack, mib, files, formats, touch)
             rows = measure(lab, job, names, workload, rounds, progress)
         return BenchReport(describe_machine(), {}, rows, notes)
 

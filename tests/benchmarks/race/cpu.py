@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-IDLE_CORES, IDLE_S, MAX_SETTLING_S = 0.3, 0.3, 3.0
+IDLE_CORES, MAX_LOOKS = 0.3, 10
 
 
 def cpu_s(pids):
@@ -17,22 +17,31 @@ def cpu_s(pids):
     return total_s
 
 
-def children_named(*prefixes):
-    names = {
-        int(pid): Path(f"/proc/{pid}/comm").read_text()
-        for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
-    }
+def _named(pids, prefixes):
+    names = {}
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            names[pid] = Path(f"/proc/{pid}/comm").read_text()
     return [pid for pid, name in names.items() if name.startswith(prefixes)]
+
+
+def children_named(*prefixes):
+    children = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
+    return _named(map(int, children), prefixes)
 
 
 def parties(system, job):
     """Returns the processes of each party."""
-    metadata = children_named(system.metadata_server) if system.metadata_server else []
-    others = {pid for each in system.machines if each is not system.writer for pid in each.pids()}
+    trainers = job.pids(system)
+    daemons = {pid for each in system.machines for pid in each.pids()} - trainers
+    # `ckptfs run` starts its own etcd
+    server = system.metadata_server
+    metadata = {*(_named(daemons, server) or children_named(server))} if server else set()
+    writers = (system.writer.pids() & daemons) - metadata
     return {
-        "the job": job.pids(),
-        "the writing node": system.writer.pids(),
-        "other nodes": others - {*metadata},
+        "the job": trainers,
+        "the writing node": writers,
+        "other nodes": daemons - writers - metadata,
         "etcd or Redis": metadata,
         "the store": children_named("ceph", "radosgw"),
     }
@@ -47,14 +56,14 @@ def counting(system, job):
         used_s[party] = sum(cpu_s([pid]) - before.get(pid, 0.0) for pid in pids)
 
 
-def settle():
+def settle(look_s=0.3):
     """Waits until the machine is nearly idle, so that no system pays for the deletions of another."""
 
     def idle_s():
         return float(Path("/proc/uptime").read_text().split()[1])
 
-    for _ in range(round(MAX_SETTLING_S / IDLE_S)):
+    for _ in range(MAX_LOOKS):
         before_s = idle_s()
-        time.sleep(IDLE_S)
-        if idle_s() - before_s > (os.cpu_count() - IDLE_CORES) * IDLE_S:
+        time.sleep(look_s)
+        if idle_s() - before_s > (os.cpu_count() - IDLE_CORES) * look_s:
             return

@@ -7,15 +7,20 @@ import os
 import signal
 import socket
 import subprocess
+import sys
+
+import click
 
 from mount.cli.cluster import make_authority, make_node
+from tests.deploy.platforms.slurm import USER, add_user
 from tests.support import harness
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import Rgw
 from tests.support.waiting import DEADLINE_S, wait_until
 
 NODES = "abcde"
-CLONE_NEWNET = 0x40000000
+CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
+AS_USER = "setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"
 
 
 def wait_for_port(port):
@@ -38,14 +43,15 @@ class Machine:
         harness.mount_tmpfs(self.cache, "size=8g,huge=within_size")
         self._mark = f"{self.base}/run"  # in the environment of its processes
         self._processes = []
+        self.trainer = None  # the command of its `ckptfs run`
 
-    def start(self, *command, env=None):
+    def start(self, *command, env=None, **streams):
         env = os.environ | {"CKPTFS_RUN_DIR": self._mark, "HOME": str(self.base)} | (env or {})
         with open(self.base / "log", "ab") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log} | streams
             process = subprocess.Popen(
-                list(map(str, command)), env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                cwd=harness.REPO_ROOT,
-            )  # fmt: skip
+                list(map(str, command)), env=env, cwd=harness.REPO_ROOT, **streams
+            )
         self._processes.append(process)
         return process
 
@@ -82,6 +88,22 @@ class Machine:
             harness.detach(point)
 
 
+def admit_user():
+    """Gives this thread and its children a mount namespace in which USER exists, and may open /dev/fuse."""
+    if subprocess.call([*AS_USER, "env", sys.executable, "-c", f"open({__file__!r})"]):
+        raise click.ClickException(
+            f"other users cannot run {sys.executable} in {harness.REPO_ROOT}; use a checkout that "
+            "all can read, and create its .venv-test with CKPTFS_TEST_PYTHON=/usr/bin/python3"
+        )
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
+        raise OSError(ctypes.get_errno(), "cannot create a mount namespace")
+    base = harness.session_base() / "user"
+    script = """mount --make-rprivate /; mkdir "$1"; mount -t tmpfs -o mode=755 tmpfs "$1"
+        mknod -m 666 "$1/fuse" c 10 229; mount --bind "$1/fuse" /dev/fuse"""
+    subprocess.run(["sh", "-ec", script, "-", base], check=True)
+    add_user(base, base)
+
+
 def enter_own_network():
     """Gives this thread and its children a loopback device that no other program uses."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
@@ -115,7 +137,8 @@ class Lab:
         for name in NODES:
             make_node(self.certificates, name, 1)
         server = make_node(self.certificates, "127.0.0.1", 1)
-        self.authority = server / "ca.pem"
+        self.authority = base / "ca.pem"  # for all users
+        self.authority.write_bytes((server / "ca.pem").read_bytes())
         harness.mount_tmpfs(base / "etcd")
         etcd = EtcdCluster(base / "etcd", certificates=server)
         self.etcd = stack.enter_context(contextlib.closing(etcd))

@@ -8,4 +8,6 @@ SMALL_STALL, SMALL_DURABLE = "small files: stall", "small files: until durable"
 MOUNTING = "start of a mount"
 ONE_FILE = STALL, SAFE, DURABLE, LOAD, KILLED, MOUNTED, SILENT, MOUNTING, SMALL_STALL, SMALL_DURABLE
 SERIES = "training waits", SAFE, DURABLE, "load on a node without a copy"
+RANKS, SAFETENSORS, MAPPED = "8 ranks save", "a save by safetensors", "a load by mmap"
+USER, ROOT = "without root", "as root"
 RIVALS = "JuiceFS", "rclone", "s3fs"

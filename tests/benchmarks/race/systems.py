@@ -4,16 +4,24 @@ import os
 import re
 import shutil
 import subprocess
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import click
 
 from mount.system import isolated
-from tests.benchmarks.race.lab import NODES, Machine, wait_for_port
+from tests.benchmarks.race import measures
+from tests.benchmarks.race.job import PIPES, TRAINER, Trainer
+from tests.benchmarks.race.lab import AS_USER, NODES, Machine, wait_for_port
+from tests.deploy.platforms.slurm import USER
+from tests.support import harness
 from tests.support.services.rgw import free_ports
 
 
 class System:
-    """One filesystem on a new bucket. *programs* must be installed."""
+    """One filesystem on a new bucket. *programs* must be installed. Without a *lab*, it has one node and no S3."""
 
     programs = ()
     metadata_server = ""  # the name of its process
@@ -21,7 +29,7 @@ class System:
     loads = saves_small_files = loses_nodes = True  # whether it takes part in these measurements
 
     def __init__(self, lab):
-        self.lab, self.bucket, self.machines = lab, lab.rgw.new_bucket(), []
+        self.lab, self.bucket, self.machines = lab, lab and lab.rgw.new_bucket(), []
         self.writer = None  # the machine on which the job saves
 
     @classmethod
@@ -73,7 +81,25 @@ class System:
     def close(self):
         for machine in reversed(self.machines):
             machine.close()
-        self.lab.free(self.bucket)
+        if self.lab:
+            self.lab.free(self.bucket)
+
+
+class Bare(System):
+    """A directory in TMPDIR, like the one below `ckptfs run --over`."""
+
+    def mount(self, machine):
+        pass
+
+
+class Shm(System):
+    def mount(self, machine):
+        machine.path = Path(tempfile.mkdtemp(dir="/dev/shm"))
+
+    def close(self):
+        for machine in self.machines:
+            shutil.rmtree(machine.path)
+        super().close()
 
 
 class Ckptfs(System):
@@ -126,13 +152,66 @@ class Ckptfs(System):
             return False
         self._next_look_s = time.monotonic() + 1
         paths = (self.writer.path / directory / name for name in reversed(sizes))
-        states = (os.getxattr(path, "user.ckptfs.state") for path in paths)
-        return all(state in (b"replicated", b"durable") for state in states)
+        return all(self._state(path) in ("replicated", "durable") for path in paths)
+
+    def _state(self, path):
+        return os.getxattr(path, "user.ckptfs.state").decode()
 
 
-class CkptfsPlain(Ckptfs):
-    options = ("--force-plain",)
-    saves_small_files = loses_nodes = False
+class UserJob(Ckptfs):
+    """`ckptfs run` without root, with a trainer as its command. One node alone uploads nothing."""
+
+    command = *AS_USER, *isolated.command("mount.cli.main")
+    user, options, has_library = USER, (), True
+    loads = loses_nodes = False  # no new node joins it
+
+    def start(self):
+        for _ in range(3 if self.lab else 1):
+            self.writer = self._machine()
+            self.mount(self.writer)
+        if any(each.trainer.call("has_library") != self.has_library for each in self.machines):
+            raise click.ClickException(
+                f"the job is in another lane; see `ckptfs doctor`\n{self.writer.log()}"
+            )
+
+    def mount(self, machine):
+        # like /dev/shm, without huge pages
+        harness.mount_tmpfs(machine.base / "run", "size=8g,mode=700")
+        for path in (machine.base, machine.base / "run", machine.path):
+            os.chown(path, self.user, self.user)
+        if lab := self.lab:
+            rank = self.machines.index(machine)
+            env = lab.env | {"AWS_CA_BUNDLE": str(lab.authority)}
+            place = (
+                "--nodes", 3, "--node-rank", rank, "--listen", "127.0.0.1",
+                "--durable", f"s3://{self.bucket}", "--s3-endpoint", lab.endpoint,
+                "--mountpoint", machine.path,
+            )  # fmt: skip
+        else:
+            rules = machine.base / "rules.toml"
+            rules.write_text('[[rules]]\npath = "**"\npersist = "never"\n')
+            env, place = {}, ("--over", machine.path, "--config", rules)
+        words = "run", "--size", "4GiB", *place, *self.options, "--", *TRAINER
+        process = machine.start(*self.command, *words, env=env, **PIPES)
+        machine.trainer = Trainer(process, machine.log)
+
+    def _state(self, path):
+        return self.writer.trainer.call("state", path)
+
+
+class SmallPagesJob(UserJob):
+    def start(self):
+        super().start()
+        assert not any(each.trainer.call("forbid_huge_pages") for each in self.machines)
+
+
+class PlainJob(UserJob):
+    options, has_library = ("--no-preload",), False
+
+
+class RootJob(UserJob):
+    command = isolated.command("mount.cli.main")
+    user, options, has_library = 0, ("--require-passthrough",), False
 
 
 class CkptfsAlone(Ckptfs):
@@ -205,11 +284,18 @@ class S3fs(System):
         )
 
 
-SYSTEMS = {
+JOBS = {
+    measures.USER: UserJob,
+    "no huge pages": SmallPagesJob,
+    "plain lane": PlainJob,
+    measures.ROOT: RootJob,
+}
+ON_ONE_NODE = JOBS | {"/dev/shm": Shm, "bare directory": Bare}
+IN_CLUSTER = JOBS | {
     "ckptfs": Ckptfs,
-    "plain lane": CkptfsPlain,
     "no replica": CkptfsAlone,
     "JuiceFS": Juicefs,
     "rclone": Rclone,
     "s3fs": S3fs,
 }
+SYSTEMS = ON_ONE_NODE | IN_CLUSTER

@@ -1,20 +1,24 @@
-"""The job of the race: trainer.py MIB FILES. Reads lines "ACTION FORMAT DIRECTORY", and answers each with two times.
+"""The job of the race. Each line of its input calls a function of CALLS, and gets the result. Both are JSON.
 
 Each load is compared with the saved values after its time has ended. It gets new memory, like that of a new job.
 """
 
 import ctypes
 import functools
+import json
 import multiprocessing
 import os
+import shutil
 import sys
 import time
 from pathlib import Path
 
+import safetensors.torch
 import torch
 
 LAYERS, SMALL_BYTES, RANKS = 32, 16 << 10, 8
 CHUNKS = 2  # of each array of zarr
+PR_SET_THP_DISABLE = 41
 
 
 def random_state(size_bytes, layers=LAYERS):
@@ -58,6 +62,22 @@ class OneFile(Format):
 
     def load(self, directory):
         return torch.load(directory / "model.pt", weights_only=True)
+
+
+class Mapped(OneFile):
+    def load(self, directory):
+        state = torch.load(directory / "model.pt", weights_only=True, mmap=True)
+        for tensor in state.values():
+            tensor.sum()  # reads each byte
+        return state
+
+
+class Safetensors(OneFile):
+    def save(self, directory):
+        safetensors.torch.save_file(self.state, directory / "model.safetensors")
+
+    def load(self, directory):
+        return safetensors.torch.load_file(directory / "model.safetensors")
 
 
 class SmallFiles(Format):
@@ -136,18 +156,37 @@ class Ranks:
         return min(began_s), max(ended_s)
 
 
+FORMATS = {
+    "file": OneFile,
+    "mapped": Mapped,
+    "safetensors": Safetensors,
+    "small": SmallFiles,
+    "zarr": Zarr,
+    "ranks": Ranks,
+}
+
+
+@functools.cache
+def format_of(name, amount):
+    torch.manual_seed(0)  # the trainer of another node compares with the same values
+    return FORMATS[name](amount)
+
+
+CALLS = {
+    "run": lambda action, name, amount, path: format_of(name, amount).run(action, Path(path)),
+    "pid": os.getpid,
+    "remove": shutil.rmtree,
+    "state": lambda path: os.getxattr(path, "user.ckptfs.state").decode(),
+    "has_library": lambda: hasattr(ctypes.CDLL(None), "ckptfs_direct_bytes"),
+    "forbid_huge_pages": lambda: ctypes.CDLL(None).prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0),
+}
+
+
 def main() -> None:
     torch.set_num_threads(1)
-    size_bytes, files = int(sys.argv[1]) << 20, int(sys.argv[2])
-
-    @functools.cache
-    def format_of(name):
-        kind = {"file": OneFile, "small": SmallFiles, "zarr": Zarr, "ranks": Ranks}[name]
-        return kind(files if kind is SmallFiles else size_bytes)
-
     for line in sys.stdin:
-        action, name, directory = line.split()
-        print(*format_of(name).run(action, Path(directory)), flush=True)
+        name, *arguments = json.loads(line)
+        print(json.dumps(CALLS[name](*arguments)), flush=True)
 
 
 if __name__ == "__main__":
