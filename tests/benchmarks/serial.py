@@ -129,6 +129,14 @@ def count_gil(directory):
     return f"LD_PRELOAD={library}", f"GIL_DIR={directory}"
 
 
+def clocks_of(pid, counters):
+    """Returns the seconds of a worker's event loop, and under its GIL. *counters*: as for `count_gil`."""
+    loop_ns = int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0])
+    counter = counters / str(pid)
+    gil_ns = int.from_bytes(counter.read_bytes(), sys.byteorder) if counter.exists() else 0
+    return loop_ns / 1e9, gil_ns / 1e9
+
+
 class Meter:
     """Measures one release with files of *mib*. Each transfer yields after a round, with its samples in `round`."""
 
@@ -149,11 +157,7 @@ class Meter:
         return contextlib.closing(harness.Mount.start("8GiB", lane, options, env, self._prefix))
 
     def _clocks(self, pid):
-        """Returns the seconds of the event loop, and under the GIL."""
-        loop_ns = int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0])
-        counter = self._counters / str(pid)
-        gil_ns = int.from_bytes(counter.read_bytes(), sys.byteorder) if counter.exists() else 0
-        return loop_ns / 1e9, gil_ns / 1e9
+        return clocks_of(pid, self._counters)
 
     @contextlib.contextmanager
     def _timing(self, row):
