@@ -33,6 +33,7 @@
 #ifndef LARGE                    /* tests lower it */
 #define LARGE (512L << 10)       /* a smaller call uses a permit, but FUSE is faster than asking for one */
 #endif
+#define READ_FILE (8 * LARGE)    /* a smaller one is read faster from the page cache, the second time */
 #define SMALL_READS 64           /* in a row; then the page cache is faster */
 #define PIECE (32L << 20)        /* signals wait for at most this much */
 #define HUGE_PAGE (2L << 20)
@@ -141,7 +142,7 @@ static int64_t permitted(struct file *file, int64_t at, int64_t size) {
     if (file->use != WRITE && at >= file->size) return 0;
     if (!covers(permit, at)) {
         if (!is_valid(permit)) permit->ticket = 0;
-        int is_large = size >= LARGE && (file->use == WRITE || file->size >= LARGE);
+        int is_large = size >= LARGE && (file->use == WRITE || file->size >= READ_FILE);
         int continues = permit->ticket && at == permit->end;
         if (!continues && (!is_large || now_ns(CLOCK_MONOTONIC) < kept->retry_ns)) return 0;
         *permit = (struct permit){.use = file->use, .start = at, .end = at + size};
@@ -393,7 +394,7 @@ NEXT(mmap);
 void *mmap(void *address, size_t size, int access, int flags, int fd, off_t at) {
     void *map = next_mmap ? next_mmap(address, size, access, flags, fd, at)
                           : (void *)syscall(SYS_mmap, address, size, access, flags, fd, at);
-    if ((flags & ~MAP_NORESERVE) != MAP_PRIVATE || access & PROT_EXEC || at || size < LARGE) return map;
+    if ((flags & ~MAP_NORESERVE) != MAP_PRIVATE || access & PROT_EXEC || at || size < READ_FILE) return map;
     if (map == MAP_FAILED || !may_be_ours(fd) || own.is_busy) return map;
     struct file file;
     struct stat status;
