@@ -111,7 +111,8 @@ static int identify(struct file *file, int fd, enum use use) {
     file->node = node_of(fd, &file->size);
     long mode = file->node ? syscall(SYS_fcntl, fd, F_GETFL) & (O_ACCMODE | O_APPEND | O_DSYNC | O_PATH) : O_PATH;
     if (use == WRITE ? mode != O_WRONLY && mode != O_RDWR : mode != O_RDONLY) {
-        if (mode & O_APPEND && kept->has_written) syscall(SYS_fstat, fd, &(struct stat){0}); /* the kernel learns the size */
+        for (int i = 0; i < KEPT && mode & O_APPEND; i++) /* after F_SETFL, the kernel has to learn the size */
+            if (own.kept[i].has_written && own.kept[i].node == file->node) syscall(SYS_fstat, fd, &(struct stat){0});
         if (kept->fd == fd && (use == WRITE || kept->node != file->node)) *kept = (struct kept){.fd = fd};
         return 0;
     }
