@@ -10,6 +10,7 @@ import mmap
 import multiprocessing
 import os
 import pickle
+import random
 import shutil
 import statistics
 import subprocess
@@ -34,7 +35,7 @@ from tests.upgrade.installing import PREVIOUS, VERSIONS, code_of
 MIB, RANKS, REST_S = 1 << 20, 8, 2.0
 FILES = 2
 WRITER_MB_S, LINK_MB_S = 250, 300
-PIECE = os.urandom(4 * MIB)
+PIECE = random.Random(0).randbytes(4 * MIB)  # the same in each process
 
 
 def write(file, mib):
