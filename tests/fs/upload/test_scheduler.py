@@ -173,6 +173,18 @@ def test_max_age_uploads_a_held_checkpoint(tmp_path: Path, store: MemoryStore) -
     with_node(tmp_path, store, [Rule("**", "every 1h", max_age="20m")], body)
 
 
+@pytest.mark.parametrize("rule", [Rule("**", "every 3s"), Rule("**", "every 1h", max_age="2s")])
+def test_a_due_upload_begins_by_itself(tmp_path: Path, store: MemoryStore, rule: Rule) -> None:
+    async def body(node: DurableNode) -> None:
+        for step in range(1, 4):
+            await save(node, f"step_{step}")
+        with trio.fail_after(DEADLINE_S):
+            while "step_3" not in steps(store):  # noqa: ASYNC110 (no event for it)
+                await trio.sleep(0.05)
+
+    with_node(tmp_path, store, [rule], body)
+
+
 def test_a_pointer_waits_for_its_checkpoint(tmp_path: Path, store: MemoryStore) -> None:
     async def body(node: DurableNode) -> None:
         await node.mkdir("run")
