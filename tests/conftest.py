@@ -26,6 +26,7 @@ from tests.fs.posix.lib import end_children
 from tests.support import harness
 from tests.support.disk import Disk
 from tests.support.harness import Mount
+from tests.support.parts import Shard
 from tests.support.services import etcd as etcd_module
 from tests.support.services import rgw as rgw_module
 from tests.support.services.etcd import EtcdCluster
@@ -58,6 +59,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--quick", action="store_true", help="only tests that need no root and little time"
     )
     parser.addoption("--long", action="store_true", help="also long series and benchmarks")
+    parser.addoption(
+        "--beyond-default", action="store_true", help="only tests that --long adds or prolongs"
+    )
+    parser.addoption("--shard", type=Shard.parse, metavar="I/N", help="only the I-th of N shards")
     parser.addoption("--timed", choices=("only", "not"), help="select by the marker `timed`")
     parser.addoption("--kills", type=int, default=13, help="random kills per load test")
     parser.addoption(
@@ -113,6 +118,14 @@ def _select_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
         chosen = [
             item for item in chosen if not any(map(item.get_closest_marker, ("mount", "slow")))
         ]
+    if config.getoption("--beyond-default"):
+        chosen = [
+            item
+            for item in chosen
+            if item.get_closest_marker("long") or hasattr(item.module, "by_tier")
+        ]
+    if shard := config.getoption("--shard"):
+        chosen = [item for item in chosen if shard.has(item.nodeid)]
     if timed := config.getoption("--timed"):
         chosen = [
             item for item in chosen if bool(item.get_closest_marker("timed")) == (timed == "only")

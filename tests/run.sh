@@ -3,7 +3,10 @@
 #
 #     ./tests/run.sh                                 lint, types and the default tier of tests
 #     ./tests/run.sh --quick                         only tests without root and /dev/fuse; installs no server, no torch
+#     ./tests/run.sh --changed                       only the tests of changed folders; stops within ten minutes
+#     ./tests/run.sh --shard=2/6                     a sixth of the tests; lint and types only in the first shard
 #     ./tests/run.sh --long                          also long random series and benchmarks
+#     ./tests/run.sh --long PART                     one part of the tests that --long adds (docs/CONTRIBUTING.md)
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
 #     ./tests/run.sh --platforms [PART...]           the release; other stores, etcd, Pythons, kernels (docs/limits.md)
 #     ./tests/run.sh --kubernetes                    the Helm chart on three real kubelets (docs/kubernetes.md)
@@ -14,18 +17,36 @@
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
 #   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
 #   CKPTFS_TEST_WORKERS     number of pytest processes (default: two for each core, with --quick one; at most one for 2 GiB)
-#   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200)
+#   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200), with --changed
+#                           for both together (default: 540)
 set -euo pipefail
 
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
-timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
+needs=all is_long='' is_changed='' part=''
+arguments=()
+while (($#)); do
+    case $1 in
+        --changed) is_changed=yes ;;
+        --quick) needs=quick; arguments+=("$1") ;;
+        --long)
+            is_long=yes
+            arguments+=("$1")
+            # Options and paths are for pytest.
+            if [[ ${2:-} =~ ^[[:alnum:]][^/]*$ && $2 != tests ]]; then part=$2; shift; fi
+            ;;
+        *) arguments+=("$1") ;;
+    esac
+    shift
+done
+set -- "${arguments[@]}"
+has_lint=yes
+if [[ -n $part || ($* =~ --shard[=\ ]([0-9]+) && ${BASH_REMATCH[1]} != 1) ]]; then has_lint=; fi
+timeout_s=7200
+[[ -z $is_changed ]] || timeout_s=540 # pytest then has a minute to end
+timeout_s=${CKPTFS_TEST_TIMEOUT_S:-$timeout_s}
 unset CKPTFS_TEST_TIMEOUT_S # ckptfs would take it for a misspelt setting
-needs=all
-for argument in "$@"; do [[ $argument != --quick ]] || needs=quick; done
-is_long=
-for argument in "$@"; do [[ $argument != --long ]] || is_long=yes; done
 apart= # a run apart from the default suite: a package in tests/deploy
 if [[ ${1:-} == --platforms || ${1:-} == --kubernetes ]]; then apart=${1#--}; shift; fi
 export PIP_DISABLE_PIP_VERSION_CHECK=1
@@ -36,6 +57,8 @@ export AWS_EC2_METADATA_DISABLED=true
 
 say() { printf '\n-- %s\n' "$*"; }
 die() { printf 'tests/run.sh: %s\n' "$*" >&2; exit 1; }
+
+[[ -z $is_changed || -z $part ]] || die "--changed and --long $part both choose the tests; give one of them"
 
 default_workers() {
     # Tests with mounts mostly wait, and each of their processes starts its own Ceph.
@@ -228,9 +251,12 @@ clean_up() {
 
 failed=()
 has_run=
+is_unfinished=
+files=() # of a part or a change
 
 lint() {
     local status=0 command
+    [[ -n $has_lint ]] || return 0
     for command in "ruff check ." "ruff format --check ." "mypy --strict fs replicator mount" "lint-imports --no-cache"; do
         say "$command"
         # shellcheck disable=SC2086 # the words of the command
@@ -240,24 +266,44 @@ lint() {
 }
 
 prioritise_lint() {
-    [[ $EUID == 0 ]] || return 0 # nobody else can raise a priority again
+    [[ -n $has_lint && $EUID == 0 ]] || return 0 # only root can raise a priority again
     renice "$1" -p "$lint_pid" >/dev/null 2>&1 || true
     # shellcheck disable=SC2046 # one argument for each child
     renice "$1" -p $(cat "/proc/$lint_pid/task/$lint_pid/children" 2>/dev/null) >/dev/null 2>&1 || true
 }
 
+finish_lint() {
+    wait "$lint_pid" || failed+=("lint or types")
+    cat "$work/lint.log"
+}
+
+choose_files() {
+    local names
+    names=$(python -m "$@")
+    [[ -z $names ]] || mapfile -t files <<<"$names"
+}
+
 run_pytest() {
-    local log=$work/pytest.log status=0 tee_pid
+    local log=$work/pytest.log status=0 tee_pid limit_s=$timeout_s
+    if [[ -n $is_changed ]]; then
+        ((${#files[@]})) || return 0
+        limit_s=$((timeout_s - SECONDS))
+        ((limit_s > 0)) || { is_unfinished=yes; return; }
+    fi
     say "pytest $*"
     # tee runs in a process substitution, because a pipeline would wait for every daemon that keeps the output open.
     TMPDIR=$work CKPTFS_TEST_RUN=$work \
-        timeout --foreground --signal=INT --kill-after=60 "$timeout_s" \
-        python -m pytest "$@" > >(exec tee -a "$log") 2>&1 || status=$?
+        timeout --foreground --signal=INT --kill-after=60 "$limit_s" \
+        python -m pytest "${files[@]}" "$@" > >(exec tee -a "$log") 2>&1 || status=$?
     tee_pid=$!
     for _ in {1..50}; do
         kill -0 "$tee_pid" 2>/dev/null || break
         sleep 0.1
     done
+    if [[ -n $is_changed && $status == 124 ]]; then
+        is_unfinished=yes
+        grep -qE '[0-9]+ (failed|error).* in [0-9.]+s' "$log" || return 0
+    fi
     case $status in
         0 | 5) ;;
         124 | 137) failed+=("pytest $1 (timed out after $timeout_s s)") ;;
@@ -269,7 +315,16 @@ run_pytest() {
 install_packages
 update_venv
 PATH=$venv/bin:$PATH
+SECONDS=0
 python -m fs.fuse.library
+
+if [[ -n $part ]]; then
+    choose_files tests.support.parts "$part"
+    set -- --beyond-default "$@"
+    [[ $part != soak ]] || export CKPTFS_SOAK_MINUTES=${CKPTFS_SOAK_MINUTES:-15}
+elif [[ -n $is_changed ]]; then
+    choose_files tests.support.changes
+fi
 
 if [[ $EUID == 0 ]]; then
     python -c 'from tests.support import harness; harness.close_stale()'
@@ -285,18 +340,25 @@ if [[ -n $apart ]]; then
     exit
 fi
 
-# Tests with real leases or short timeouts run one at a time. Lint only takes the CPU time that they leave.
+# Without --no-loadscope-reorder, files with few but long tests run last, while other processes are idle.
+in_parallel=(--timed=not -n "$workers" --dist loadfile --no-loadscope-reorder)
 lint >"$work/lint.log" 2>&1 &
 lint_pid=$!
-prioritise_lint 19
-run_pytest --timed=only "$@"
-prioritise_lint 0 # a busy machine may have left it none
-wait "$lint_pid" || failed+=("lint or types")
-cat "$work/lint.log"
-# Without --no-loadscope-reorder, files with few but long tests run last, while other processes are idle.
-run_pytest --timed=not -n "$workers" --dist loadfile --no-loadscope-reorder "$@"
-[[ -n $has_run ]] || failed+=("pytest (no tests ran)")
-check_leftovers || failed+=("leftovers")
+# Tests with real leases or short timeouts run one at a time.
+if [[ -n $is_changed ]]; then
+    # They come last, because a few of them can use up the time.
+    run_pytest "${in_parallel[@]}" "$@"
+    finish_lint
+    run_pytest --timed=only "$@"
+else
+    prioritise_lint 19 # it only takes the CPU time that they leave
+    run_pytest --timed=only "$@"
+    prioritise_lint 0 # a busy machine may have left it none
+    finish_lint
+    run_pytest "${in_parallel[@]}" "$@"
+    [[ -n $has_run ]] || failed+=("pytest (no tests ran)")
+fi
+[[ -n $is_unfinished ]] || check_leftovers || failed+=("leftovers")
 
 say "result"
 if ! python -c 'from tests.upgrade.installing import has_history; raise SystemExit(not has_history())'; then
@@ -304,5 +366,9 @@ if ! python -c 'from tests.upgrade.installing import has_history; raise SystemEx
     echo "They are skipped, or upgrade from this version to itself. To run them, use a full clone that you own."
 fi
 for name in "${failed[@]}"; do echo "FAILED: $name"; done
-grep -E '^=*.* in [0-9.]+s( \([0-9:]+\))?( =+)?$' "$work/pytest.log" || true
-((${#failed[@]} == 0))
+grep -sE '^=*.* in [0-9.]+s( \([0-9:]+\))?( =+)?$' "$work/pytest.log" || true
+[[ -n $has_run$is_unfinished ]] || echo "no tests ran"
+[[ -z $is_unfinished ]] || echo "NOT FINISHED within $timeout_s s; to run all chosen tests, set CKPTFS_TEST_TIMEOUT_S=7200"
+echo "${part:-this run} took $((SECONDS / 60)) min $((SECONDS % 60)) s"
+((${#failed[@]} == 0)) || exit 1
+[[ -z $is_unfinished ]] || exit 2

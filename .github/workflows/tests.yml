@@ -12,10 +12,14 @@ permissions:
 jobs:
   tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4, 5, 6] # the first also runs lint and types
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the tests of upgrades run earlier releases
           persist-credentials: false
-      - run: sudo --preserve-env=CI ./tests/run.sh
+      - run: sudo --preserve-env=CI ./tests/run.sh --shard=${{ matrix.shard }}/${{ strategy.job-total }}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -156,17 +157,19 @@ def main(names: list[str]) -> int:
         sys.exit(f"--platforms: there is no part {unknown[0]!r}; choose from {', '.join(PARTS)}")
     if os.geteuid():
         sys.exit("--platforms: the tests mount filesystems; run them as root")
-    results = {}
+    results, lengths_s = {}, {}
     for name in names or PARTS:
         print(f"\n-- {name}", flush=True)
+        began_s = time.monotonic()
         try:
             results[name] = PARTS[name]()
         except (OSError, subprocess.CalledProcessError) as error:
             print(f"cannot prepare {name}: {error}")
             results[name] = False
+        lengths_s[name] = time.monotonic() - began_s
     print("\n-- result")
     for name, has_passed in results.items():
-        print(f"{name}: {'passed' if has_passed else 'FAILED'}")
+        print(f"{name}: {'passed' if has_passed else 'FAILED'} in {lengths_s[name]:.0f} s")
     return 0 if all(results.values()) else 1
 
 

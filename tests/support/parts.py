@@ -1,0 +1,78 @@
+"""Divides the suite by files: the long tier into named parts, and any tier into shards.
+
+`python -m tests.support.parts PART` prints the files of a part.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import zlib
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+# Patterns for paths below tests/. A file belongs to the first part that matches it.
+# Split a part that takes more than 20 minutes on two cores. The tests of one file run one after another.
+LONG_PARTS = {
+    "soak": "cluster/test_soak.py",
+    "generated": "cluster/generated/*",
+    "simulation-1": "cluster/simulation/test_[a-f]*",
+    "simulation-2": "cluster/simulation/test_[g-k]*",
+    "simulation-3": "cluster/simulation/test_[l-r]*",
+    "simulation-4": "cluster/simulation/*",
+    "namespace": "cluster/namespace/*",
+    "recovery": "cluster/recovery/* cluster/resume/*",
+    "replication": "cluster/replication/* cluster/network/* replicator/*",
+    "uploads": "cluster/uploads/* fs/upload/* s3/*",
+    "jobs-1": "deploy/jobs/test_[a-k]*",
+    "jobs-2": "deploy/jobs/test_[l-q]*",
+    "jobs-3": "deploy/jobs/*",
+    "posix-1": "fs/posix/test_[a-p]*",
+    "posix-2": "fs/posix/*",
+    "direct": "fs/direct/*",
+    "frameworks": "frameworks/* cluster/test_frameworks.py cluster/test_tools_anywhere.py",
+    "upgrade": "upgrade/*",
+    "benchmarks": "benchmarks/*",
+    "rest": "*",
+}
+
+
+def suite_files() -> list[str]:
+    return sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
+
+
+def part_of(file: str) -> str:
+    return next(
+        part
+        for part, patterns in LONG_PARTS.items()
+        if any(fnmatchcase(file, f"tests/{pattern}") for pattern in patterns.split())
+    )
+
+
+def files_of(part: str) -> list[str]:
+    return [file for file in suite_files() if part_of(file) == part]
+
+
+class Shard(NamedTuple):
+    number: int
+    total: int
+
+    @classmethod
+    def parse(cls, text: str) -> Shard:
+        match = re.fullmatch(r"([1-9][0-9]*)/([0-9]+)", text)
+        if not match or int(match[1]) > int(match[2]):
+            raise argparse.ArgumentTypeError(f"{text!r} is no shard; write 2/6 for the second of 6")
+        return cls(int(match[1]), int(match[2]))
+
+    def has(self, test_id: str) -> bool:
+        """Keeps the tests of a file together, because they share fixtures."""
+        return zlib.crc32(test_id.partition("::")[0].encode()) % self.total == self.number - 1
+
+
+if __name__ == "__main__":
+    if sys.argv[1] not in LONG_PARTS:
+        sys.exit(f"--long: there is no part {sys.argv[1]!r}; choose from {', '.join(LONG_PARTS)}")
+    print(*files_of(sys.argv[1]), sep="\n")
