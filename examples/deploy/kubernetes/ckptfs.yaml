@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (25f17f3fd407). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (e8f65b737ad0). Edit only a copy.
 # Runs ckptfs on every node with the label ckptfs.io/node, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
@@ -67,7 +67,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: prepare
-          image: ckptfs:0.5.0
+          image: ckptfs:0.6.0
           # Creates the mountpoint, and requests a certificate for this node from the signer (certificates.yaml).
           command:
             - sh
@@ -90,7 +90,7 @@ spec:
             - {name: tls, mountPath: /tls}
       containers:
         - name: ckptfs
-          image: ckptfs:0.5.0
+          image: ckptfs:0.6.0
           command:
             - sh
             - -c
