@@ -16,9 +16,8 @@ from mount.cli.main import TASKS, cli  # noqa: E402
 
 HEAD = """# Commands
 
-Every command has `--help`. `--json` prints JSON for scripts, and `-q` (`--quiet`) no progress and no summary. A failure
-is one line on stderr that says what failed, on what, and what to do. With `--json` it is also
-`{"error": ..., "exit_status": ...}` on stdout.
+`ckptfs COMMAND --help` explains each option and the output. `--json` prints JSON for scripts, and `-q` no progress and
+no summary. A failure is one line on stderr. With `--json` it is also `{"error": ..., "exit_status": ...}` on stdout.
 `mount` adds the `code` `store_owned` if another mount has claimed the store, or `store_changed` if one has used it
 since this arena was mounted.
 
@@ -30,15 +29,11 @@ since this arena was mounted.
 | 3 | no such mount, or its supervisor has died |
 | 4 | busy: the mountpoint or the name is in use, or files are open |
 | 5 | timed out |
-| 6 | some data is not in the object store or on another node |
-| 7 | `latest` cannot tell: the directory or a checkpoint cannot be read |
+| 6 | some data is not in the store or on another node |
+| 7 | `latest` or `wait` cannot tell. Try again, and do not start the job from the beginning |
 | 130 | interrupted |
 """
-# HEAD explains these options, so the section of a command names them only in its usage
-COMMON_OPTIONS = {
-    ("--json", "Print JSON."): "[--json]",
-    ("-q, --quiet", "Print no progress and no summary."): "[-q]",
-}
+IN_FULL = "ckptfs run"
 
 
 def walk(command: click.Command, name: str) -> Iterator[tuple[str, click.Command]]:
@@ -54,30 +49,32 @@ def walk(command: click.Command, name: str) -> Iterator[tuple[str, click.Command
 
 
 def format_section(name: str, command: click.Command) -> str:
-    """Returns the section about one command: usage, description and options."""
+    """Returns the section about one command: its usage and summary, or all of its help."""
     context = click.Context(command, info_name=name)
     text = re.sub(r"\n *(?=\S)", "\n", (command.help or "").replace("\b\n", "").strip())
-    # an example with at most one argument only repeats the usage
-    text = re.sub(rf"\n+Example: {name}( \S+)?$", "", text)
-    text = re.sub(r"^Example: (.+)$", r"Example: `\1`", text, flags=re.MULTILINE)
     options = [
-        record
+        each
         for each in command.params
-        if isinstance(each, click.Option)
-        and each.name != "help"
-        and (record := each.get_help_record(context))
+        if isinstance(each, click.Option) and each.name != "help" and not each.hidden
     ]
-    common = [COMMON_OPTIONS[each] for each in options if each in COMMON_OPTIONS]
-    options = [each for each in options if each not in COMMON_OPTIONS]
-    pieces = [
-        each for each in command.collect_usage_pieces(context) if options or each != "[OPTIONS]"
-    ]
-    usage = " ".join([name, *common, *pieces])
-    lines = [f"## {name.removeprefix('ckptfs ')}", "", f"`{usage}`", "", text, ""]
-    if options:
-        lines += [format_option(option, meaning) for option, meaning in options]
-        lines.append("")
-    return "\n".join(lines)
+    pieces = command.collect_usage_pieces(context)
+    if name == IN_FULL:
+        items = "\n".join(format_option(*each.get_help_record(context)) for each in options)
+        paragraphs = [re.sub(r"^Example: (.+)$", r"Example: `\1`", text, flags=re.MULTILINE), items]
+    else:
+        flags = [format_flag(each, context) for each in options]
+        pieces = [*flags, *(each for each in pieces if each != "[OPTIONS]")]
+        paragraphs = [text.partition("\n\n")[0]]
+    usage = " ".join([name, *pieces])
+    return "\n\n".join([f"## {name.removeprefix('ckptfs ')}", f"`{usage}`", *paragraphs]) + "\n"
+
+
+def format_flag(option: click.Option, context: click.Context) -> str:
+    """Returns an option as a line of usage shows it."""
+    flag = "/".join([max(option.opts, key=len), *option.secondary_opts])
+    if not option.is_flag:
+        flag += "=" + option.make_metavar(context).removesuffix(" RANGE")
+    return flag if option.required else f"[{flag}]"
 
 
 def format_option(option: str, meaning: str) -> str:

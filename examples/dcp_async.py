@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Saves with torch.distributed.checkpoint and async_save, on two ranks.
 
-    python examples/dcp_async.py /ckpt
+    ckptfs run --over ./run -- python examples/dcp_async.py run
 
 Each rank writes its own part in the background, while training continues. The example starts the ranks itself. With
 torchrun, call `run_rank` in each rank.

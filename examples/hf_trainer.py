@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Uses the Hugging Face Trainer: saves every few steps, keeps two checkpoints, and resumes from the newest.
 
-    python examples/hf_trainer.py /ckpt
+    ckptfs run --over ./run -- python examples/hf_trainer.py run
 
 The model is tiny and has random weights, so nothing is downloaded. Only `output_dir` refers to the ckptfs mount.
 """

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Uses Lightning: ModelCheckpoint keeps the two newest checkpoints and last.ckpt, from which `fit` resumes.
 
-    python examples/lightning_fit.py /ckpt
+    ckptfs run --over ./run -- python examples/lightning_fit.py run
 
 Only `dirpath` refers to the ckptfs mount.
 """

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Resumes from the newest complete checkpoint, and ends only when the last one is in the object store.
 
-    python examples/python_interface.py /ckpt
+    ckptfs run --over ./run -- python examples/python_interface.py run
 
 Needs a mount with --durable. Run it twice to see it resume.
 """

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Saves checkpoints in the layout of Ray Train, such as `checkpoint_000000/rank_0.pt`, and keeps the two newest.
 
-    python examples/ray_layout.py /ckpt
+    ckptfs run --over ./run -- python examples/ray_layout.py run
 
 This example does not use Ray. It writes the same files as Ray's workers if `RunConfig(storage_path=...)` is a directory
 that all nodes share. The mounts of a ckptfs cluster are such a directory.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Saves safetensors in two shards with an index, and loads them by mapping the files into memory.
 
-    python examples/safetensors_save.py /ckpt
+    ckptfs run --over ./run -- python examples/safetensors_save.py run
 
 `ckptfs verify --from durable` and `ckptfs latest` read the index, and notice if a shard is missing.
 """

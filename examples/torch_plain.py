@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Uses plain torch.save and torch.load.
 
-    python examples/torch_plain.py /ckpt
+    ckptfs run --over ./run -- python examples/torch_plain.py run
 
 The code that saves and loads is the same for every filesystem.
 """

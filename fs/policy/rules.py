@@ -217,7 +217,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     retain: Annotated[
         str,
         _doc(
-            "which checkpoints stay in the object store after they are deleted here: `mirror` (none), `last 5` (the "
+            "which checkpoints stay in the store after they are deleted here: `mirror` (none), `last 5` (the "
             "newest 5 of each series), `30d` (for 30 days after the upload), `all`"
         ),
     ] = "mirror"

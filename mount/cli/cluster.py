@@ -165,7 +165,7 @@ def whatif(mountpoint: str, lists: tuple[str, ...], as_json: bool) -> int:
     With --lose, list the files below PATH that would be lost if these nodes failed at once, and say if the etcd of
     --new-cluster would lose its quorum. Nothing is changed. Exit status 6: at least one file would be lost.
 
-    Example: ckptfs whatif /ckpt/run-7 --lose a,b
+    Example: ckptfs whatif /fsx/me/run --lose a,b
     """
     names = [name.strip() for text in lists for name in text.split(",")]
     return EXIT_NOT_DURABLE if answer_whatif(mountpoint, names, as_json=as_json) else 0

@@ -105,7 +105,7 @@ def _with_link_targets(paths: tuple[str, ...]) -> list[str]:
     type=Choice(["local", "replicated", "durable"]),
     default="durable",
     show_default=True,
-    help="local: the path exists; replicated: on as many nodes as configured; durable: in the object store.",
+    help="local: the path exists; replicated: on as many nodes as configured; durable: in the store.",
 )
 @timeout_option
 @quiet_option
@@ -127,7 +127,7 @@ def wait(
     Exit status: 5 timed out (the remaining files are listed, with the reason), 1 a rule excludes a file from the upload
     (`ckptfs persist` uploads it anyway).
 
-    Example: ckptfs wait /ckpt/step_100 --until durable --timeout 10m
+    Example: ckptfs wait /fsx/me/run/step_100 --until durable --timeout 10m
     """
     return wait_for(paths, until, timeout_s, quiet=quiet, as_json=as_json)
 
@@ -210,7 +210,7 @@ def persist(
 
     Applies only to files that exist now. For future files: setfattr -n user.ckptfs.persist -v always PATH.
 
-    Example: ckptfs persist /ckpt/step_100 --wait
+    Example: ckptfs persist /fsx/me/run/step_100 --wait
     """
     changes = sum(ask_about(path, PersistRequest()).changes for path in _with_link_targets(paths))
     status = 0
@@ -234,7 +234,7 @@ def evict(paths: tuple[str, ...], recursive: bool, quiet: bool, as_json: bool) -
 
     Exit status: 1 if a file stays in memory, because it is open, not durable or pinned.
 
-    Example: ckptfs evict -r /ckpt/step_100
+    Example: ckptfs evict -r /fsx/me/run/step_100
     """
     return _run(EvictRequest(recursive=recursive), paths, quiet=quiet, as_json=as_json)
 
@@ -248,7 +248,7 @@ def prefetch(paths: tuple[str, ...], quiet: bool, as_json: bool) -> int:
 
     Exit status: 1 if a file could not be downloaded.
 
-    Example: ckptfs prefetch /ckpt/step_100
+    Example: ckptfs prefetch /fsx/me/run/step_100
     """
     return _run(PrefetchRequest(), paths, quiet=quiet, as_json=as_json)
 
@@ -259,7 +259,7 @@ def prefetch(paths: tuple[str, ...], quiet: bool, as_json: bool) -> int:
     "--from",
     "source",
     type=Choice(["durable", "peers"]),
-    help="Test a restore: read everything from the object store, or from other nodes, alone.",
+    help="Test a restore: read everything from the store, or from other nodes, alone.",
 )
 @click.option("--all", "all_files", is_flag=True, help="Also list intact files.")
 @quiet_option
@@ -267,15 +267,15 @@ def prefetch(paths: tuple[str, ...], quiet: bool, as_json: bool) -> int:
 def verify(
     paths: tuple[str, ...], source: DrillSource | None, all_files: bool, quiet: bool, as_json: bool
 ) -> int:
-    """Read the files at or below PATHS, in memory and in the object store, and compare the checksums.
+    """Read the files at or below PATHS, in memory and in the store, and compare the checksums.
 
-    --from durable tests whether the checkpoints can be restored from the object store alone: it reads names, data and
+    --from durable tests whether the checkpoints can be restored from the store alone: it reads names, data and
     checksums only from there, and checks that every file exists that DCP's .metadata or a safetensors index names.
     --from peers does the same with the memory of other nodes. Missing, damaged and outdated files are listed.
 
     Exit status: 1 if a file is damaged, missing or could not be read; with --from also if there are no files.
 
-    Example: ckptfs verify /ckpt/step_100 --from durable
+    Example: ckptfs verify /fsx/me/run/step_100 --from durable
     """
     return _run(
         VerifyRequest(source=source or ""), paths, quiet=quiet, as_json=as_json, all_files=all_files
@@ -376,7 +376,7 @@ def unsaved(path: str, as_json: bool) -> int:
     PATH defaults to the only mount. If all files are durable, stdout stays empty, and a line on stderr says so,
     unless both go to one file or pipe.
 
-    Example: ckptfs unsaved /ckpt
+    Example: ckptfs unsaved /fsx/me/run
     """
     by_key: dict[str, UnsavedReport] = {}  # a file can have several changes that are not uploaded
     cookie = -1

@@ -47,7 +47,7 @@ def logs(mountpoint: str | None, lines: int, all_lines: bool, follow: bool) -> N
     has mounted can read it. A mount with --foreground logs to its standard error instead. For a directory store
     without a mount, it shows the logs that your jobs have kept there after trouble.
 
-    Example: ckptfs logs /ckpt -n 20 --follow
+    Example: ckptfs logs /fsx/me/run -n 20
     """
     try:
         run = _find(mountpoint)

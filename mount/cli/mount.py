@@ -135,7 +135,7 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
 )
 @_option("--force-plain", "Do not use FUSE passthrough.")
 @click.option("--nonempty", is_flag=True, help="Mount over a directory that is not empty.")
-@_option("--durable STORE", "Object store for uploads: s3://BUCKET/PREFIX or a directory.")
+@_option("--durable STORE", "Store for uploads: s3://BUCKET/PREFIX or a directory.")
 @_option("--s3-endpoint URL", "S3 server other than AWS: http(s)://HOST[:PORT].", "endpoint_url")
 @_option("--s3-region REGION", "Region of the bucket (default: AWS configuration).", "region")
 @_option("--s3-profile NAME", "Profile in ~/.aws/config (default: AWS configuration).", "profile")
@@ -213,7 +213,7 @@ def mount(
 ) -> None:
     """Mount at MOUNTPOINT, and return when the filesystem is ready.
 
-    Files live in RAM. A reboot loses files that are neither in the object store nor on another node of a cluster.
+    Files live in RAM. A reboot loses files that are neither in the store nor on another node of a cluster.
 
     S3 credentials come from the standard AWS chain (environment, ~/.aws/credentials, instance role).
 
@@ -386,10 +386,10 @@ def umount(
 ) -> int:
     """Unmount MOUNTPOINT. Its files stay in RAM, and the next mount has them again, unless you pass --discard.
 
-    With --durable, files that are not in the object store yet are uploaded first. Exit status 6: some could not be
+    With --durable, files that are not in the store yet are uploaded first. Exit status 6: some could not be
     uploaded. They are listed and stay in RAM, and the next mount continues the upload.
 
-    --discard frees the memory, but fails while a file is not in the object store. --discard-skipped also erases files
+    --discard frees the memory, but fails while a file is not in the store. --discard-skipped also erases files
     that a rule excludes from the upload, except in a cluster. --discard --force erases everything. After --new-cluster
     or --join, --discard also deletes the node's state directory.
 

@@ -71,7 +71,7 @@ PLAIN_REASONS = {
 def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     """Say whether the run in the directory PATH is safe, or show mounts: state, space, uploads and problems.
 
-    For a run: its newest complete save, the newest that survives the loss of a node, the newest in the object store,
+    For a run: its newest complete save, the newest that survives the loss of a node, the newest in the store,
     the training between them, how long the last saves took, and what to do. With --json, these are in "run", beside
     the keys of the mount. If the job saves into the mountpoint itself, write MOUNTPOINT/. for the run. A run is
     safe only if each file below it is.
@@ -82,7 +82,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
     `ckptfs wait`.
 
-    Example: ckptfs status /ckpt/run-7
+    Example: ckptfs status /fsx/me/run
     """
     if mountpoint is not None:
         try:

@@ -16,11 +16,10 @@ from mount.config.settings import DESCRIPTIONS, RELOADABLE, Settings
 
 _HEAD = """# Configuration
 
-`ckptfs config reference` generates this page. Most mounts need three settings: `size`, `durable`
-and, for several nodes, `new_cluster` or `join`. Example:
-[examples/deploy/systemd/ckpt.toml](../examples/deploy/systemd/ckpt.toml).
+`ckptfs config reference` generates this page. A job under `ckptfs run --over` needs no settings.
 
-Flags override environment variables, and these override the TOML file of `--config` or `CKPTFS_CONFIG`.
+Flags override environment variables, and these override the TOML file of `--config` or `CKPTFS_CONFIG`
+([example](../examples/deploy/systemd/ckpt.toml)).
 
 <!-- before: echo 'size = "50%"' > /etc/ckptfs/ckptfs.toml -->
 <!-- before: ckptfs mount /ckpt --config /etc/ckptfs/ckptfs.toml -->
@@ -29,19 +28,14 @@ Flags override environment variables, and these override the TOML file of `--con
     ckptfs config show /ckpt                                 # settings in use, and where each was set
     ckptfs config reload /ckpt                               # apply a changed file without unmounting
 
-Unknown keys, invalid values, contradictions and misspelled variables such as `CKPTFS_SIZ` are errors that name the
-file, variable or flag.
+A reload can change only the keys marked *reload*. If another one has changed, it fails and changes nothing.
 
-`ckptfs config reload` can change the keys marked in the column *reload* while applications use the mount. The others
-need `ckptfs umount` and `ckptfs mount`. If one of these has changed, the reload fails and changes nothing.
-
-Two more variables: `CKPTFS_RUN_DIR` is the directory for the internal files of mounts (default `/run/ckptfs`), and
-`CKPTFS_DEBUG=1` shows tracebacks.
+`CKPTFS_RUN_DIR` is the directory for the internal files of mounts (default `/dev/shm/ckptfs-UID`; for root
+`/run/ckptfs`). `CKPTFS_DEBUG=1` shows tracebacks.
 
 ## Writing values
 
-Files, variables, flags and fstab options accept the same spellings. Spaces around a value do not count. `$USER` and
-other placeholders are not expanded, and get a warning. So do `?region=` and a host name in a store.
+Files, variables, flags and fstab options accept the same spellings. `$USER` and other placeholders are not expanded.
 
 | kind | examples | note |
 | --- | --- | --- |
@@ -50,7 +44,6 @@ other placeholders are not expanded, and get a warning. So do `?region=` and a h
 | store | `s3://b/run/`, `S3://b`, `/data/ckpt`, `~/ckpt`, `file:///data/ckpt` | `./ckpt` only in a flag or variable |
 | etcd | `etcds://a:2379,b:2379/prod`, `https://a:2379,https://b:2379/prod` | `http://` is `etcd://` |
 | mode | `1777`, `"1777"`, `0755`, `0o755` | always octal |
-| choice | `info`, `INFO` | |
 | switch | `true`, `"yes"`, `"on"`, `1` | `metrics` also takes `"on"` and `"off"` |
 
 A file is UTF-8, or UTF-16 with a byte order mark, with any line ends. Its limits are 1 MiB, 120 KiB of values, 16
@@ -74,25 +67,23 @@ levels of nesting and 1000 rules.
 _S3_HEAD = """
 ## Table `[s3]`
 
-Connection to S3. Missing values and all credentials come from the standard AWS chain (environment, `~/.aws`, instance
-role).
+Missing values and all credentials come from the standard AWS chain.
 """
 
 _RULES_HEAD = """
 ## Tables `[[rules]]`
 
-For each file, the first rule whose `path` matches applies. See [durable.md](durable.md) and [cluster.md](cluster.md).
-`ckptfs policy` shows which rule applies to a path.
+For each file, the first rule whose `path` matches applies. `ckptfs policy PATH` names it. See
+[an example](durable.md#rules).
 """
 
 _CLUSTER_RULES = """
 ## Rules in a cluster
 
-A cluster keeps one set of rules in etcd, relative to the mount. `ckptfs config show` lists them on any node. A node
-that brings other rules applies those of the cluster, and says so when it mounts, in its log and in `ckptfs status`.
+A cluster keeps one set of rules in etcd, relative to the mount. A node that brings other rules applies those of the
+cluster, and warns.
 
 - The first node sets the rules. To change them, edit the file on one node, and run `ckptfs config reload --rules`.
-  A reload without `--rules` [usually does the same](commands.md#config-reload).
 - Mounting all nodes again with new rules also changes them, once no live node has the old ones. This cannot remove
   all rules, or bring back those that a reload has replaced.
 - While etcd is unreachable, each node applies the last rules that it saw, and they cannot be changed.

@@ -143,7 +143,7 @@ DESCRIPTIONS = {
             "may use it. Empty: none"
         ),
         "disk_size": "how much of `disk` to use: `2TiB`, or `80%` of its free space; at least 16 MiB",
-        "name": "name of the mount (default: derived from its path); its internal files are in `/run/ckptfs/NAME`",
+        "name": "name of the mount (default: derived from its path); its internal files are in `CKPTFS_RUN_DIR/NAME`",
         "mode": (
             "permissions of the root directory, set at each mount: `1777` lets everybody save there, as in `/tmp`; "
             "`2775` a group (see `owner`). Empty: unchanged (`0755` at first)"
@@ -154,7 +154,7 @@ DESCRIPTIONS = {
         ),
         "read_only": (
             "mount [read-only](durable.md#read-only-mounts), for evaluation and inference; without `cluster`, "
-            "nothing is written to the object store"
+            "nothing is written to the store"
         ),
         "noexec": "do not allow programs on the mount to be executed",
         "settle_s": (
@@ -170,8 +170,8 @@ DESCRIPTIONS = {
             "after SIGTERM: time to upload or replicate remaining files, and for applications to stop; 0.1 to 86400"
         ),
     },
-    "The object store": {
-        "durable": "the object store for uploads: `s3://BUCKET/PREFIX` or a directory; empty: none",
+    "The store": {
+        "durable": "the store for uploads: `s3://BUCKET/PREFIX` or a directory; empty: none",
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
         "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`; in a directory, the default means 256 MiB",
@@ -181,7 +181,7 @@ DESCRIPTIONS = {
         ),
         "full_wait_s": "how long a write waits for free memory before it fails with ENOSPC; 0 to 86400",
         "read_timeout_s": (
-            "how long to retry a read from another node or the object store, or an fsync that waits for them, before "
+            "how long to retry a read from another node or the store, or an fsync that waits for them, before "
             "it fails with EIO; 1 to 86400"
         ),
         "reserve": "share of the memory to keep free by evicting uploaded files; `0%` to `50%`",
@@ -218,7 +218,8 @@ DESCRIPTIONS = {
         "join": "join the cluster of the node at `HOST[:PORT]`. The flag `--new-cluster` overrides it",
         "token_file": "absolute path of the token for `join`; `new_cluster` writes it (default: in `state_dir`)",
         "token_ttl_s": "how long the token of `new_cluster` is valid (default: 24 hours); 0: until it is replaced",
-        "state_dir": "directory for the node's keys and etcd's data (default: `/var/lib/ckptfs/NAME`)",
+        "state_dir": "directory for the node's keys and etcd's data (default: `/var/lib/ckptfs/NAME`; "
+        "without root `~/.local/state/ckptfs/HOST/NAME`)",
         "port": "first of the node's four ports (default: 9470); 0: any free ones",
         "etcd_quota": (
             "size limit of etcd's database on this node: `8GiB`; at least 16 MiB. Empty: unchanged (`2GiB` at first). "

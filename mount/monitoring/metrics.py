@@ -49,22 +49,22 @@ saved_bytes_total saved_bytes Total size of saved files.
 loaded_bytes_total loaded_bytes Total size of loaded files.
 """
 _DURABLE = """
-undurable_changes pending_objects Changes not yet uploaded to the object store.
-undurable_bytes pending_bytes Bytes not yet uploaded to the object store.
+undurable_changes pending_objects Changes not yet uploaded to the store.
+undurable_bytes pending_bytes Bytes not yet uploaded to the store.
 undurable_oldest_seconds oldest_age_s Age of the oldest change not yet uploaded; 0 if there is none.
 uploading_files uploading Files being uploaded.
-durable_changes_total written_objects Changes applied to the object store.
-durable_bytes_total written_bytes Bytes uploaded and confirmed by the object store.
-tier_retries_total retries Retried requests to the object store.
-uploads_aborted_total aborted_uploads Multipart uploads aborted and removed from the object store.
+durable_changes_total written_objects Changes applied to the store.
+durable_bytes_total written_bytes Bytes uploaded and confirmed by the store.
+tier_retries_total retries Retried requests to the store.
+uploads_aborted_total aborted_uploads Multipart uploads aborted and removed from the store.
 tier_troubles trouble_count Objects whose last request failed; ckptfs retries them.
-tier_alarms alarms Objects that the object store refuses (credentials, policy); retries do not help.
+tier_alarms alarms Objects that the store refuses (credentials, policy); retries do not help.
 multipart_uploads ledger_uploads Multipart uploads in progress or waiting to be aborted.
 """
 _STORE = """
-tier_up is_up 1 if the object store answers; 0 if all requests fail.
-tier_sent_bytes_total sent_bytes Bytes sent to the object store.
-tier_received_bytes_total received_bytes Bytes received from the object store.
+tier_up is_up 1 if the store answers; 0 if all requests fail.
+tier_sent_bytes_total sent_bytes Bytes sent to the store.
+tier_received_bytes_total received_bytes Bytes received from the store.
 """
 _CLUSTER = """
 etcd_up etcd_up 1 if etcd answers; 0 if this node works offline.
@@ -102,8 +102,8 @@ _OLD_NAMES = aliases.renamed(aliases.METRICS)
 _CACHE = """
 evicted_files_total evicted_files Files evicted from RAM.
 evicted_bytes_total evicted_bytes Bytes evicted from RAM.
-fetched_bytes_total fetched_bytes Bytes fetched into RAM from the object store or another node.
-wrong_answers_total wrong_answers Corrupt responses from the object store or another node; discarded and retried.
+fetched_bytes_total fetched_bytes Bytes fetched into RAM from the store or another node.
+wrong_answers_total wrong_answers Corrupt responses from the store or another node; discarded and retried.
 waiting_for_room waiting_for_room Requests blocked because the arena is full.
 scrubbed_bytes_total scrubbed_bytes Bytes in RAM verified against their checksums.
 checksum_failures_total damaged_files Files found corrupted in RAM.
@@ -199,7 +199,7 @@ class Metrics:
         yield from _metrics(_MOUNT, values)
         text = (
             "Bytes of the arena by state: writing; unsafe (neither uploaded nor on enough nodes); safe; local (the "
-            "mount has neither object store nor cluster); reserved; free."
+            "mount has neither store nor cluster); reserved; free."
         )
         yield _by_state("arena_bytes", text, self._arena(durable, cluster))
         text = "Space for names and extended attributes by state: used; free; largest_user (the user who uses most)."
@@ -259,10 +259,10 @@ def _store_requests(store: MeteredStore) -> Iterator[Metric]:
             "received_bytes": store.received_bytes,
         },
     )
-    text = "Requests to the object store by operation and outcome (ok, missing, changed, refused, failed)."
+    text = "Requests to the store by operation and outcome (ok, missing, changed, refused, failed)."
     requests = CounterMetricFamily("ckptfs_tier_requests", text, labels=["operation", "outcome"])
     for labels, count in sorted(store.calls.items()):
         requests.add_metric(labels, float(count))
     yield requests
-    text = "Duration of requests to the object store."
+    text = "Duration of requests to the store."
     yield _histograms("tier_request_seconds", text, store.seconds, "operation")

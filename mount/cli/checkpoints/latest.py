@@ -86,14 +86,14 @@ def latest(
     files from the format, the framework and the two previous checkpoints. Newer but incomplete checkpoints are listed
     on stderr.
 
-    How safe: durable (in the object store), replicated (on as many nodes as configured), remote (only on other nodes)
+    How safe: durable (in the store), replicated (on as many nodes as configured), remote (only on other nodes)
     or memory (only on this node). With -q only the path is printed.
 
     Exit status: 1 if there is no complete checkpoint, or no such directory. 7 if ckptfs cannot tell, because the
     directory or a checkpoint that may be the newest cannot be read: try again, and do not start the job from the
     beginning. In both cases --link does not change the symlink.
 
-    Example: ckptfs latest /ckpt/run-7 --link
+    Example: ckptfs latest /fsx/me/run --link
     """
     try:
         run, relative = locate(os.path.realpath(directory))

@@ -90,7 +90,7 @@ class ListRow(NamedTuple):
     "-v", "--verbose", is_flag=True, help="Also show copies, state, version and backing file."
 )
 @click.option(
-    "--store", "in_store", is_flag=True, help="List the checkpoints that only the object store has."
+    "--store", "in_store", is_flag=True, help="List the checkpoints that only the store has."
 )
 @json_option
 def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
@@ -99,18 +99,18 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     Without PATH: the working directory if it is on a mount, or else the only mount. The directory of a run shows the
     name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount.
 
-    COMPLETE: as for `ckptfs latest`; - means that the format is unknown. KEPT IN: the object store, or else the memory
+    COMPLETE: as for `ckptfs latest`; - means that the format is unknown. KEPT IN: the store, or else the memory
     of nodes, and what becomes of the upload: it runs, is next, comes later (a rule or a newer checkpoint goes first),
     or a rule excludes it. A checkpoint is as safe as its least safe file.
 
     With -v, RAM: whether this node has all files in memory; part: some of them; disk: all, but some on its local disk.
-    REPLICAS: number of other nodes that have all files. STORE: yes (all files are in the object store), waiting,
-    uploading, held (a rule delays the upload), skipped (a rule excludes them) or no (the mount has no object store).
+    REPLICAS: number of other nodes that have all files. STORE: yes (all files are in the store), waiting,
+    uploading, held (a rule delays the upload), skipped (a rule excludes them) or no (the mount has no store).
 
-    --store lists checkpoints at or below PATH that were deleted here and that a rule retains in the object store.
+    --store lists checkpoints at or below PATH that were deleted here and that a rule retains in the store.
     `ckptfs restore` restores them. COMPLETE: no if the names of their files show an unfinished save.
 
-    Example: ckptfs ls /ckpt/run-7
+    Example: ckptfs ls /fsx/me/run
     """
     if in_store:
         _list_retained(path, as_json=as_json)

@@ -25,19 +25,19 @@ POLL_S = 0.5
 MEASURING_SHARE = 0.1  # of the time of a copy: listing many files slows it down
 
 
-@click.command(short_help="Restore a deleted checkpoint from the object store.")
+@click.command(short_help="Restore a deleted checkpoint from the store.")
 @path_argument
 @click.option("--to", "new_path", type=click.Path(), help="Copy it to this path on the same mount.")
 @json_option
 def restore(path: str, new_path: str | None, as_json: bool) -> None:
-    """Restore PATH, a deleted checkpoint that a rule (`retain`) keeps in the object store.
+    """Restore PATH, a deleted checkpoint that a rule (`retain`) keeps in the store.
 
     `ckptfs ls --store` lists such checkpoints. Contents are downloaded when they are read. If the command was
     interrupted, run it again: it restores the remaining files.
 
     --to downloads and copies the checkpoint, which is visible at PATH meanwhile. The original stays retained.
 
-    Example: ckptfs restore /ckpt/run-7/step_100 --to /ckpt/run-8/start
+    Example: ckptfs restore /fsx/me/run/step_100 --to /fsx/me/run/start
     """
     destination = new_path or path
     if run_dir.find_by_path(destination)[0].path != run_dir.find_by_path(path)[0].path:

@@ -56,20 +56,20 @@ POLL_S = 0.2
     type=Duration(),
     default=600.0,
     show_default="10m",
-    help="How long to wait for the object store.",
+    help="How long to wait for the store.",
 )
 @json_option
 def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_json: bool) -> int:
-    """Make CHECKPOINT the newest of its series, on all nodes and in the object store. Stop the job first.
+    """Make CHECKPOINT the newest of its series, on all nodes and in the store. Stop the job first.
 
     Newer checkpoints move to .ckptfs-aside at the top of the mount, and trackers such as `latest` name CHECKPOINT. For
     a fixed name such as last.ckpt, the last complete save replaces an incomplete one. After an interruption, run the
     command again.
 
-    Exit status 5: the mount has changed, but the object store has not yet. 4: CHECKPOINT lies in a directory store
+    Exit status 5: the mount has changed, but the store has not yet. 4: CHECKPOINT lies in a directory store
     without a mount, and a job is running there.
 
-    Example: ckptfs rollback /ckpt/run-7/step_100 --dry-run
+    Example: ckptfs rollback /fsx/me/run/step_100 --dry-run
     """
     run, path = locate(os.path.realpath(checkpoint))
     path = "" if path == "." else path
