@@ -1,9 +1,10 @@
-"""Generates docs/race.png from a table of docs/benchmarks.md: `python docs/make_chart.py`."""
+"""Draws docs/race.png and docs/goodput.png from tables of docs/benchmarks.md: `python -m docs.make_chart`."""
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
+
+from tests.benchmarks.page import read_table
 
 DOCS = Path(__file__).parent
 SYSTEMS = ("ckptfs", "JuiceFS", "rclone")
@@ -15,25 +16,24 @@ PANELS = {
     "load on a node without a copy": "A node without\na copy loads it",
 }
 OURS, THEIRS = "#0072b2", "#b0b0b0"
+# the columns of the table of goodput, after the name of the call; their labels and colours
+WAYS = {
+    "": ("straight to the shared filesystem", THEIRS),
+    ", ckptfs": ("with ckptfs", OURS),
+    ", ckptfs, cleared": ("with ckptfs, if the site clears /dev/shm", "#7fb8d8"),
+}
 
 
 def read_panels(page: str) -> dict[str, dict[str, list[float]]]:
     """Returns the median, and the smallest and largest sample if they differ, by row and system."""
-    table = page.partition("<!-- results: ranks_limited -->")[2].partition("<!-- end -->")[0]
-    lines = [line.split("|")[1:-1] for line in table.splitlines() if line.startswith("|")]
+    table = read_table(page, "ranks_limited")
     return {
-        name.strip(): {
-            system.strip(): [float(number) for number in re.findall(r"[\d.]+", cell)]
-            for system, cell in zip(lines[0][1:], cells, strict=True)
-            if system.strip() in SYSTEMS and cell.strip()
-        }
-        for name, *cells in lines
-        if name.strip() in PANELS
+        row: {each: table[row][each] for each in SYSTEMS if each in table[row]} for row in PANELS
     }
 
 
 def draw(docs: Path) -> None:
-    """Draws the chart for the page of benchmarks in the directory *docs*."""
+    """Draws the race for the page of benchmarks in the directory *docs*."""
     from matplotlib.figure import Figure
 
     panels = read_panels((docs / "benchmarks.md").read_text())
@@ -53,5 +53,27 @@ def draw(docs: Path) -> None:
     figure.savefig(docs / "race.png", dpi=100)
 
 
+def draw_goodput(docs: Path) -> None:
+    """Draws the README's picture in the directory *docs*."""
+    from matplotlib.figure import Figure
+
+    percents = read_table((docs / "benchmarks.md").read_text(), "goodput")["goodput"]
+    figure = Figure(figsize=(8, 3.3), layout="constrained")
+    for axes, call in zip(figure.subplots(2, sharex=True), ("save", "async_save"), strict=True):
+        for way, (label, colour) in WAYS.items():
+            bars = axes.barh(label, percents[call + way], color=colour)
+            axes.bar_label(bars, fmt="{:.1f}%", padding=3)
+        axes.set_title(f"dcp.{call}", fontsize=10, fontweight="bold", loc="left")
+        axes.set_xlim(0, 100)
+        axes.invert_yaxis()
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.suptitle("Goodput: the share of a job's time that advances its training")
+    figure.supxlabel(
+        "Imitated scheduler and filesystem. Derived from five lost nodes for each bar.", fontsize=9
+    )
+    figure.savefig(docs / "goodput.png", dpi=100)
+
+
 if __name__ == "__main__":
     draw(DOCS)
+    draw_goodput(DOCS)

@@ -41,13 +41,16 @@ def write_documents(directory, root):
         for file in files
         if file.exists()
     }
-    if results:
-        (root / "docs").mkdir(exist_ok=True)
-        for name in ("README.md", "docs/benchmarks.md"):
-            (root / name).write_text(page.fill((harness.REPO_ROOT / name).read_text(), results))
-            click.echo(f"wrote {root / name}")
+    (root / "docs").mkdir(exist_ok=True)
+    text = page.fill((harness.REPO_ROOT / "docs/benchmarks.md").read_text(), results)
+    readme = page.fill_readme((harness.REPO_ROOT / "README.md").read_text(), text)
+    for name, contents in (("docs/benchmarks.md", text), ("README.md", readme)):
+        (root / name).write_text(contents)
+        click.echo(f"wrote {root / name}")
     if "ranks_limited" in results:
         make_chart.draw(root / "docs")
+    if "goodput" in results:
+        make_chart.draw_goodput(root / "docs")
     return [name for name in PARTS if name not in results]
 
 

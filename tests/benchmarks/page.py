@@ -6,37 +6,27 @@ import statistics
 from mount.cli.bench import two_nodes
 from mount.cli.bench.report import MOUNT
 from mount.upgrade import aliases
-from tests.benchmarks.race import measures
 
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "plain copy"}
 _NO_CPU = "(?!CPU time)"
 # the parts that docs/benchmarks.md shows, each with a pattern for the start of its rows
 SHOWN = {
+    "goodput": "",
     "node": "",
     "ranks": _NO_CPU,
     "ranks_limited": _NO_CPU,
-    "zarr": _NO_CPU,
-    "race": "",
     "serial_nodes": "(?!elapsed|a slice)",
     "serial_others": "(?!elapsed)",
-    "passthrough": r"write (4 K|1 M)|read 1 M|torch|create\+close|pause, kill|memory per file$",
-    "plain": "write (4 K|1 M)|read 1 M|torch",
     "large_uploads": "size|until it is|the same|elected node: (CPU|most)",
     "etcd_load": "(create|close)[^,]*$|create between|etcd: (CPU b|extra|size|most)",
 }
 HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "ratio"
-# the name in the README, the row, and the parts with a fast store and with a limited one
-_STORES = "ranks", "ranks_limited"
-_KILLS = "kill", "kill_limited"
-RIVAL_HEADLINES = (
-    ("8 ranks save 672 MiB with fsync: training waits", measures.SERIES[0], _STORES),
-    ("until that save survives its node", measures.SERIES[1], _STORES),
-    ("until it is in S3", measures.SERIES[2], _STORES),
-    ("a node without a copy loads it", measures.SERIES[3], _STORES),
-    ("a node is killed, and another one loads its 256 MiB", measures.MOUNTED, _KILLS),
-    ("300 small files: training waits", measures.SMALL_STALL, _KILLS),
-)
+HEADLINE_COLUMNS = {
+    "without root": "ckptfs",
+    "/dev/shm": "`/dev/shm`",
+    "bare directory": "a local disk",
+}
 
 
 def number(value):
@@ -70,38 +60,40 @@ def table(result, shown=""):
     return f"`{result.command}`\n\n{text}\n\n{notes}."
 
 
-def _duel(result, name):
-    """Returns the cells of ckptfs, and of the fastest rival. The winner is bold."""
-    (row,) = (row for row in result.rows if row.name == name)
-    rivals = sorted((each for each in measures.RIVALS if row.samples.get(each)), key=row.median)
-    systems = ["ckptfs", *rivals[:1]]
-    cells = ["", ""]
-    for column, system in enumerate(systems):
-        mark = "**" if system == min(systems, key=row.median) else ""
-        cells[column] = f"{mark}{row.median(system):.2f} s{mark}" + f" ({system})" * (
-            system in rivals
-        )
-    return cells
+def read_table(text, part):
+    """Returns the table of a part on the page, by row and column: the median, and the extremes if they differ."""
+    block = text.partition(f"<!-- results: {part} -->")[2].partition("<!-- end -->")[0]
+    head, _, *lines = (
+        [cell.strip() for cell in line.split("|")[1:-1]]
+        for line in block.splitlines()
+        if line.startswith("|")
+    )
+    return {
+        name: {
+            column: [float(figure) for figure in re.findall(r"[\d.]+", cell.replace(",", ""))]
+            for column, cell in zip(head[2:], cells, strict=True)
+            if cell
+        }
+        for name, _, *cells in lines
+    }
 
 
-def beside_rivals(results):
-    """Returns a table that compares ckptfs with the best rival of the race; "" if a part is missing."""
-    if not {*_STORES, *_KILLS} <= results.keys():
-        return ""
-    lines = [
-        ["", "store in RAM: ckptfs", "fastest rival", "store of 100 MB/s: ckptfs", "fastest rival"],
-        ["---"] * 5,
-    ]
-    for label, name, parts in RIVAL_HEADLINES:
-        fast, limited = (_duel(results[part], name) for part in parts)
-        lines.append([label, *fast, *limited])
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+def _replace(text, blocks):
+    return BLOCK.sub(
+        lambda at: f"{at[1]}\n{blocks[at[2]]}\n\n{at[3]}" if at[2] in blocks else at[0], text
+    )
 
 
 def fill(text, results):
-    """Returns a document with *results* (by part). The blocks of other parts stay, with their own date and machine."""
-    blocks = {name: table(result, SHOWN.get(name, "")) for name, result in results.items()}
-    blocks["rivals"] = beside_rivals(results)
-    return BLOCK.sub(
-        lambda at: f"{at[1]}\n{blocks[at[2]]}\n\n{at[3]}" if blocks.get(at[2]) else at[0], text
+    """Returns the page with *results* (by part). The blocks of other parts stay, with their own date and machine."""
+    return _replace(
+        text, {name: table(each, SHOWN.get(name, "")) for name, each in results.items()}
     )
+
+
+def fill_readme(readme, text):
+    """Returns the README with the medians of the page *text*, so that the two cannot differ."""
+    lines = [["", *HEADLINE_COLUMNS.values()], ["---"] * (len(HEADLINE_COLUMNS) + 1)]
+    for name, cells in read_table(text, "node").items():
+        lines.append([name, *(f"{number(cells[column][0])} s" for column in HEADLINE_COLUMNS)])
+    return _replace(readme, {"headlines": "\n".join(f"| {' | '.join(line)} |" for line in lines)})

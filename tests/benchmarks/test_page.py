@@ -18,8 +18,8 @@ def test_each_shown_part_has_one_place_on_the_page():
 def test_a_table_has_only_the_chosen_rows_and_columns():
     samples = {"ckptfs": [1], "arena": [2]}
     rows = [Row(name, "s", False, samples) for name in ("until durable", "CPU time")]
-    text = "<!-- results: zarr -->\n<!-- end -->"
-    filled = page.fill(text, {"zarr": Result(rows, machine=MACHINE)})
+    text = "<!-- results: ranks -->\n<!-- end -->"
+    filled = page.fill(text, {"ranks": Result(rows, machine=MACHINE)})
     assert [row.name in filled for row in rows] == [True, False]
     assert "arena" not in filled
 
@@ -35,18 +35,9 @@ def test_results_replace_their_own_figures_and_no_prose():
     assert page.fill(filled, {"stall": STALL}) == filled
 
 
-def test_the_readme_names_the_best_rival_for_each_store():
-    def result(ours_s):
-        samples = {"ckptfs": [ours_s], "JuiceFS": [4], "rclone": [2], "s3fs": []}
-        return Result([Row(name, "s", False, samples) for _, name, _ in page.RIVAL_HEADLINES])
-
-    text = page.beside_rivals(
-        {
-            "kill": result(3),
-            "ranks": result(3),
-            "kill_limited": result(1),
-            "ranks_limited": result(1),
-        }
-    )
-    cells = "| 3.00 s | **2.00 s** (rclone) | **1.00 s** | 2.00 s (rclone) |"
-    assert text.count(cells) == 6
+def test_the_readme_has_the_medians_of_the_page():
+    readme, text = ((REPO_ROOT / name).read_text() for name in ("README.md", "docs/benchmarks.md"))
+    assert page.fill_readme(readme, text) == readme, "run: python -m tests.benchmarks --write-only"
+    samples = {"as root": [7], "bare directory": [1234], "/dev/shm": [3], "without root": [1, 9, 2]}
+    text = page.fill(text, {"node": Result([Row("save", "s", False, samples)], machine=MACHINE)})
+    assert "| save | 2 s | 3 s | 1,234 s |" in page.fill_readme(readme, text)

@@ -6,7 +6,10 @@ Each of CASES is FAILURE:WAY:INTERVAL, and each field may be a list with commas.
 FAILURE   rank, node, preemption, or cleared (a node, at a site that clears /dev/shm)
 WAY       save or async, straight to the store; or either after run+ (ckptfs run),
           follows+ (with --restart-follows) or other+ (the command of --other)
-INTERVAL  equal or best
+INTERVAL  equal (30 s), or best (Young's, from the job's first saves; at least a background save)
+
+After the kill of a rank, the next step has the same nodes. A preemption is SIGTERM, a last save, SIGKILL, and a
+requeue on the same nodes. A ratio compares the wasted time with that of async.
 
 The report also has the samples of other cases that are already in the directory of --results.
 """
@@ -24,6 +27,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from mount.cli.bench.report import Row
 from mount.cli.output import print_table
 from tests.benchmarks.goodput import model
 from tests.benchmarks.goodput.job import Job, Site, Turns
@@ -36,6 +40,15 @@ DEFAULT_CASES = (
     "cleared:run+save,follows+async:equal",
     "rank,preemption:save,async,run+save,follows+async:equal",
 )
+# the columns of the table in docs/benchmarks.md
+COLUMNS = {
+    "node:save:equal": "save",
+    "node:run+save:equal": "save, ckptfs",
+    "cleared:run+save:equal": "save, ckptfs, cleared",
+    "node:async:equal": "async_save",
+    "node:run+async:equal": "async_save, ckptfs",
+    "cleared:run+async:equal": "async_save, ckptfs, cleared",
+}
 MAX_CASES = 60  # their nodes share a network of 254 addresses
 COMMAND = click.Path(exists=True, dir_okay=False, resolve_path=True)
 
@@ -83,6 +96,21 @@ def measure(site, case, names, failures, results):
     return len(samples) == len(failures)
 
 
+def page_rows(figures):
+    """Returns the table of docs/benchmarks.md, from the *figures* of each case."""
+    shown = {column: figures[case] for case, column in COLUMNS.items() if case in figures}
+    return [
+        Row(name, unit, unit == "%", {column: [pick(one)] for column, one in shown.items()})
+        for name, unit, pick in (
+            ("stall of a save", "s", lambda one: one["stall_s"]),
+            ("lost steps", "s", lambda one: one["lost_s"]),
+            ("end and start", "s", lambda one: one["end_s"] + one["start_s"] + one["import_s"]),
+            ("load", "s", lambda one: one["load_s"]),
+            ("goodput", "%", lambda one: 100 * one["goodput"]),
+        )
+    ]
+
+
 def report(results, as_json):
     files = sorted(results.glob("*:*:*.json"))
     lists = [msgspec.json.decode(file.read_bytes(), type=list[model.Sample]) for file in files]
@@ -93,7 +121,7 @@ def report(results, as_json):
         rival = by_case.get(case._replace(way="async").canonical(), [])
         rows[str(case)] = model.summarise(by_case[case], rival)
     if as_json:
-        print(json.dumps(rows))
+        print(json.dumps(rows | {"rows": msgspec.to_builtins(page_rows(rows))}))
         return
     cells = (
         [case, *("" if value is None else number(value) for value in row.values())]
