@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from fs.fuse.library import LIBRARY
 from tests.deploy.platforms import building, downloads
 from tests.deploy.platforms.slurm import NODES, PROJECT, USER, Job, Slurm, run_isolated
 from tests.deploy.platforms.slurm import slurm as slurm
@@ -24,6 +25,12 @@ from tests.support.waiting import NEVER_S, wait_until
 TORCHRUN = """#!/bin/sh
 export PYTHONPATH=/fsx/libraries
 exec /fsx/python/bin/python3 -m torch.distributed.run --nnodes 3 --node-rank "$SLURM_PROCID" --master-addr a "$@"
+"""
+# Saves a large file, and prints whether the library has copied it.
+SAVE = """import ctypes, pathlib, sys
+pathlib.Path(sys.argv[1], "weights").write_bytes(b"w" * (8 << 20))
+program, counter = ctypes.CDLL(None), "ckptfs_direct_bytes"
+print("direct" if hasattr(program, counter) and ctypes.c_int64.in_dll(program, counter) else "plain")
 """
 FILES = [f"{name}_{rank}.pt" for name in ("model", "optimizer") for rank in range(3)]
 
@@ -125,6 +132,27 @@ def test_job_resumes_after_a_node_dies_in_a_save(slurm, training, node):
     slurm.replace_node(node)
     job.start_again()
     training.check_resumed(job)
+
+
+@pytest.mark.parametrize(
+    ("place", "expected"), [("inside", "direct"), ("around", "plain"), ("bound", "direct")]
+)
+def test_container_gets_the_lane_that_the_manual_names(slurm, container, place, expected):
+    slurm.run("mkdir", place)
+    if place == "bound":
+        (library,) = (slurm.shared / "ckptfs").rglob(LIBRARY.name)
+        container = container.replace(
+            " exec ", f" exec --bind {library} --env LD_PRELOAD={library} "
+        )
+    run = "{0}/ckptfs/bin/ckptfs run --size 256MiB --over {0}/me/{1} --"
+    start = f"{run.format(slurm.shared, place)} {container}"
+    if place == "inside":
+        start = f"{container} {run.format('/fsx', place)}"
+    save = "/fsx/python/bin/python3", "-c", SAVE, f"/fsx/me/{place}"
+    done = slurm.run("srun", "-N1", *start.split(), *save)
+    assert (done.returncode, done.stdout) == (0, f"{expected}\n"), done.stderr
+    assert "cannot be preloaded" not in done.stderr
+    assert (slurm.home / place / "weights").read_bytes() == b"w" * (8 << 20)
 
 
 if __name__ == "__main__":

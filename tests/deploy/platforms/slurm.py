@@ -81,6 +81,13 @@ echo loaded $(cat rank_?.pt) from $(findmnt -no FSTYPE .)
 if [ "$1" = crash ]; then [ $rank = 1 ] || sleep infinity; kill -SEGV $$; fi
 pmi finalize
 """
+# Each of five ranks runs the program $1, saves a large file, and loads that of the next rank.
+DIRECT = """set -eo pipefail; rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}; next=../$(((rank + 1) % 5))
+mkdir "$CKPTFS_DIR/$rank"; cd "$CKPTFS_DIR/$rank"; "$1"
+dd if=~/weights of=weights bs=1M status=none; touch saved
+until [ -e $next/saved ]; do sleep 0.1; done
+dd if=$next/weights bs=1M status=none | cmp - ~/weights
+"""
 LAUNCHERS = {
     "srun": "srun -n5 --distribution=cyclic --mpi=pmi2 --kill-on-bad-exit",
     "openmpi": "mpirun.openmpi -n 5 --map-by node --bind-to none",
@@ -365,6 +372,30 @@ def test_tasks_share_the_mounts_of_their_nodes(slurm: Slurm, launcher: str) -> N
     assert job.lines("stored") == ["stored 0 1 2 3 4"]
     assert job.lines("loaded") == ["loaded 0 1 2 3 4 from fuse.ckptfs"] * 10
     assert len(job.lines(f"ckptfs: serving {store} on 3 nodes")) == 2
+
+
+@pytest.fixture(scope="module")
+def lane_probe(slurm: Slurm) -> Path:
+    """A program that writes and checks large files, and prints the lane that it has used."""
+    source, program = harness.REPO_ROOT / "tests/deploy/jobs/busy_program.c", slurm.shared / "probe"
+    subprocess.run(["cc", "-fPIC", "-pthread", "-o", program, source], check=True)
+    return program
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_tasks_save_and_load_in_the_direct_lane(
+    slurm: Slurm, lane_probe: Path, launcher: str
+) -> None:
+    store = slurm.home / f"direct-{launcher}"
+    slurm.run("mkdir", str(store))
+    (slurm.home / "weights").write_bytes(weights := os.urandom(8 << 20))
+    (slurm.home / "direct.sh").write_text(DIRECT)
+    run = f"{slurm.shared}/ckptfs/bin/ckptfs run --size 256MiB --over {store} --"
+    line = f"{LAUNCHERS[launcher]} {run} bash direct.sh {lane_probe}"
+    job = slurm.submit(line, tasks=2)
+    assert job.wait_for_end() == "COMPLETED"
+    assert job.lines(("direct", "plain")) == ["direct"] * 5
+    assert [path.read_bytes() == weights for path in store.glob("?/weights")] == [True] * 5
 
 
 def run_isolated(file: str) -> int:
