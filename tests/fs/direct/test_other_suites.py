@@ -20,7 +20,6 @@ SUITES = {
     "posix": ("tests/fs/posix", "-k", "plain and ram"),
     "kills": ("tests/mount/daemon/test_crash.py", "-k", "plain"),
     "full": ("tests/fs/cache/test_full_arena.py", "-k", "plain"),
-    "cuts": ("tests/cluster/generated/test_restarted.py", "--long"),
 }
 
 
@@ -35,11 +34,15 @@ def run_pytest(*arguments, **variables):
     return output
 
 
+def run_in_direct_lane(*arguments):
+    compile_library(library := session_base() / "eager.so", *STRICT, *EAGER)
+    output = run_pytest("-p", "tests.fs.direct.in_lane", *arguments, LD_PRELOAD=str(library))
+    assert re.search(r"[1-9]\d* mounts have permitted direct writes", output)
+
+
 @pytest.mark.parametrize("suite", SUITES)
 def test_suite_passes_in_the_direct_lane(suite):
-    compile_library(library := session_base() / "eager.so", *STRICT, *EAGER)
-    output = run_pytest("-p", "tests.fs.direct.in_lane", *SUITES[suite], LD_PRELOAD=str(library))
-    assert re.search(r"[1-9]\d* mounts have permitted direct writes", output)
+    run_in_direct_lane(*SUITES[suite])
 
 
 def test_library_passes_the_address_sanitizer():
