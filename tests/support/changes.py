@@ -72,7 +72,7 @@ def patterns_of_folder(folder: Path) -> list[str]:
 
 def patterns_of(file: str) -> list[str]:
     """Returns the tests for a changed file. A folder without tests has those of the folder above it."""
-    path = Path("docs/page.md" if file.endswith(".md") else file)
+    path = Path("docs/CONTRIBUTING.md" if file.endswith(".md") else file)
     if file.startswith("tests/") and path.match("test_*.py"):
         return [file.removeprefix("tests/")]
     patterns = next(filter(None, map(patterns_of_folder, path.parents)))
