@@ -236,7 +236,7 @@ def _explain(error: OSError) -> tuple[str, str]:
     if error.errno == errno.EPERM:
         return (
             "this kernel reports exit statuses only to root",
-            f"{RUN_REMEDY}, mount as root with CAP_NET_ADMIN, or use Linux 6.6 or later",
+            f"{RUN_REMEDY}, mount as root with CAP_NET_ADMIN, or use Linux 6.15 or later",
         )
     if error.errno == errno.ECONNREFUSED:
         return (

@@ -38,6 +38,7 @@ from mount.doctor.etcd import check_etcd, check_etcd_program
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.doctor.libraries import check_libraries
 from mount.system import disk_dir, fuse_device, logind, memory, mounts, namespaces, preload, run_dir
+from mount.system.quota import user_space
 
 HOST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number
 HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
@@ -50,12 +51,17 @@ def _read_text(path: str | Path) -> str:
         return ""
 
 
+def _is_user() -> bool:
+    """Returns whether the caller is not root, whatever a container calls it."""
+    return namespaces.true_identity().uid != 0
+
+
 def _may_mount() -> bool:
     return os.getuid() == 0 and namespaces.may_mount()
 
 
 def check_kernel() -> list[DoctorFinding]:
-    return [doctor_rules.judge_kernel(platform.release())]
+    return [doctor_rules.judge_kernel(platform.release(), is_user=_is_user())]
 
 
 def check_device() -> list[DoctorFinding]:
@@ -72,6 +78,8 @@ def check_device() -> list[DoctorFinding]:
 
 def check_passthrough() -> list[DoctorFinding]:
     """Checks FUSE passthrough with a test mount, if this user may mount."""
+    if _is_user():
+        return [doctor_rules.only_for_root("passthrough")]
     version = doctor_rules.parse_release(platform.release())
     admin = _may_mount() and doctor_rules.in_first_user_namespace(_read_text("/proc/self/uid_map"))
     error = None
@@ -101,6 +109,8 @@ def check_privileges() -> list[DoctorFinding]:
 
 def check_huge_tmpfs() -> list[DoctorFinding]:
     """Checks with a test mount whether a tmpfs can use huge pages."""
+    if _is_user():
+        return [doctor_rules.only_for_root("huge tmpfs")]
     may_mount = _may_mount()
     error = probe.huge_tmpfs() if may_mount else None
     return [
@@ -116,6 +126,8 @@ def check_huge_tmpfs() -> list[DoctorFinding]:
 def check_job_crashes() -> list[DoctorFinding]:
     """Checks whether a mount that starts here would see how its writers end."""
     name = "job crashes"
+    if _is_user():
+        return [ok(name, "`ckptfs run` sees how the processes of its command end")]
     from fs.fuse.exit_status import OUTSIDE_REMEDY, UNSEEN, ExitStatuses  # needs trio
 
     with contextlib.closing(ExitStatuses()) as statuses:
@@ -134,10 +146,20 @@ def check_memory() -> list[DoctorFinding]:
         for run in run_dir.all_run_dirs()
         if run.arena.is_dir() and os.path.ismount(run.arena)
     ]
-    meminfo = memory.meminfo()
+    meminfo, sizes = memory.meminfo(), (memory.memory_limit_bytes(), memory.available_bytes())
+    if _is_user():
+        base = run_dir.base_dir(namespaces.true_identity().uid)
+        tmpfs = next(filter(os.path.isdir, (base, *base.parents)))
+        space = user_space(tmpfs)
+        free_bytes = space.free_bytes if space.total_bytes else meminfo["MemTotal"]
+        room = doctor_rules.judge_job_memory(*sizes, str(tmpfs), free_bytes)
+    else:
+        room = doctor_rules.judge_memory(*sizes, arenas)
     return [
-        doctor_rules.judge_memory(memory.memory_limit_bytes(), memory.available_bytes(), arenas),
-        *doctor_rules.judge_cgroups(memory.cgroup_limits(), meminfo["MemTotal"]),
+        room,
+        *doctor_rules.judge_cgroups(
+            memory.cgroup_limits(), meminfo["MemTotal"], is_user=_is_user()
+        ),
         doctor_rules.judge_swap(meminfo),
     ]
 
@@ -173,6 +195,8 @@ def check_helper() -> list[DoctorFinding]:
     for path in HELPERS:
         if os.access(path, os.X_OK):
             return [ok("mount helper", path)]
+    if _is_user():
+        return [doctor_rules.only_for_root("mount helper")]
     advice = (
         "only needed for mount -t fuse.ckptfs and /etc/fstab; to install it: ckptfs install-helper"
     )
@@ -191,14 +215,22 @@ def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
     if entry is not None and entry.kind == mounts.FUSE_TYPE:
         state = None
         with contextlib.suppress(CkptfsError):  # another user's
-            state = run_dir.find(mountpoint).supervisor()
+            if (run := run_dir.find(mountpoint)).is_of_job():
+                return [ok(name, f"{mountpoint}: mounted by `ckptfs run`")]
+            state = run.supervisor()
         lane = state.lane if state is not None else "unknown"
         found = f"{mountpoint}: mounted, {lane} lane"
         if lane == "plain":
             advice = "slower than passthrough: see the finding above; remount after solving it"
+            if _is_user():
+                advice = "a mount of `ckptfs run` gets the faster direct lane"
             return [warn(name, found, advice)]
         return [ok(name, found)]
+    if _is_user() and not os.access(mountpoint, os.W_OK | os.X_OK):
+        return [warn(name, f"{mountpoint}: you may not write there", "choose one of your own")]
     if os.listdir(mountpoint):
+        if _is_user():
+            return [ok(name, f"{mountpoint}: has files, ready for `ckptfs run --over`")]
         advice = "choose an empty directory, or mount with --nonempty, which hides its contents"
         return [warn(name, f"{mountpoint}: not empty", advice)]
     return [ok(name, f"{mountpoint}: empty directory, ready to mount")]
@@ -220,6 +252,9 @@ def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorF
     settings = _settings_to_check(given, mountpoint)
     if settings is None or not settings.durable:
         return []
+    entry = mounts.mount_at(os.path.realpath(settings.store_directory or "/"))
+    if entry is not None and entry.kind == mounts.FUSE_TYPE and given is None:
+        return []  # under --over, the probes would become files of the job
     from mount.doctor.store import check_store  # imported late: boto3 is slow to import
 
     # a mount may have other credentials than this command
@@ -318,7 +353,8 @@ def doctor(
 
     With an object store (--durable, --config, or that of the mount), try each kind of request on it.
 
-    Each problem comes with advice. Exit status: 1 if mounting is not possible.
+    Without root, check what `ckptfs run` needs. Each problem comes with advice, and the last line is a verdict.
+    Exit status: 1 if mounting is not possible.
 
     Example: ckptfs doctor
     """
@@ -337,9 +373,12 @@ def doctor(
         findings += check_stores(given, mountpoint)
     if disk := disk or (settings.disk if settings else ""):
         findings += check_disk(os.path.abspath(disk))
+    verdict = doctor_rules.verdict_of(findings)
     if as_json:
-        print_json({"findings": findings})
+        print_json({"findings": findings, "verdict": verdict})
     else:
         print_findings(findings, terminal_columns())
+        for line in ("", *wrapped(f"verdict: {verdict}", terminal_columns())):
+            say(line)
     if any(finding.level == "fail" for finding in findings):
         raise click.exceptions.Exit(1)

@@ -1,7 +1,8 @@
 """Turns facts about the machine into findings. Pure.
 
 Invariants: each finding has a result and, unless it is "ok", advice. "fail" means that no mount is possible;
-"warn" means that mounts are slower, smaller or less protected.
+"warn" means that mounts are slower, smaller or less protected. For a user without root, the mounts are those of
+`ckptfs run`: the lack of something that only root could use is "ok".
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ OLDEST_KERNEL = (5, 4)
 DEFAULT_SHARE = 2  # by default an arena may use half of the memory
 SHMEM_ENABLED = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
 FUSE_CONF = "/etc/fuse.conf"
+NAMESPACES = "namespaces"
 
 
 class DoctorFinding(msgspec.Struct, frozen=True):
@@ -68,9 +70,29 @@ def chosen(text: str) -> str:
     return match[1] if match else ""
 
 
-def judge_kernel(release: str) -> DoctorFinding:
+def only_for_root(check: str) -> DoctorFinding:
+    return ok(check, "not needed without root")
+
+
+def verdict_of(findings: Sequence[DoctorFinding]) -> str:
+    """Returns what the findings mean as a whole, and the next step."""
+    failed, warned = (
+        list(dict.fromkeys(finding.check for finding in findings if finding.level == level))
+        for level in ("fail", "warn")
+    )
+    if failed:
+        return f"ckptfs does not work here yet; solve: {', '.join(failed)}"
+    if NAMESPACES in warned:
+        return f"ckptfs works here only with --durable in place of --over; see: {', '.join(warned)}"
+    warnings = f", with warnings about: {', '.join(warned)}" if warned else ""
+    return f"ckptfs works here{warnings}; to measure its gain: ckptfs bench DIR"
+
+
+def judge_kernel(release: str, *, is_user: bool = False) -> DoctorFinding:
     """Judges the kernel version: passthrough and resend need 6.9."""
     version = parse_release(release)
+    if is_user and version >= OLDEST_KERNEL:
+        return ok("kernel", f"Linux {release}")
     if version >= PASSTHROUGH_KERNEL:
         return ok("kernel", f"Linux {release}: supports FUSE passthrough")
     if version >= OLDEST_KERNEL:
@@ -115,25 +137,21 @@ def judge_privileges(
         if refusal is not None:
             advice = f"{refusal.remedy}; or mount with {other}"
             return [fail(name, f"cannot mount: {obstacle}, and {refusal.cause}", advice)]
+        if uid != 0:
+            return [ok(name, "`ckptfs run` can mount, in a user namespace; `ckptfs mount` cannot")]
         found = (
             f"{obstacle}: only `ckptfs run` can mount, in a user namespace and without passthrough"
         )
         return [warn(name, found, f"`ckptfs mount` needs {other}")]
     if uid == 0:
         return [ok(name, "root, with CAP_SYS_ADMIN")]
-    found = f"a mount of uid {uid} gets only the slower plain lane, except under `ckptfs run`"
-    advice = "mount as root for passthrough and a tmpfs of its own instead of /dev/shm"
-    findings = [warn(name, found, advice)]
+    findings = [ok(name, f"uid {uid} can mount")]
     if refusal is not None:
         found = f"{refusal.cause}, so `ckptfs run` cannot mount on the store itself"
-        findings.append(warn("namespaces", found, refusal.remedy))
+        findings.append(warn(NAMESPACES, found, refusal.remedy))
     if any(line.strip() == "user_allow_other" for line in conf.splitlines()):
         return [*findings, ok("fuse.conf", f"{FUSE_CONF} has user_allow_other")]
-    found = (
-        f"{FUSE_CONF} lacks user_allow_other: only uid {uid} can use its mounts, and not even root"
-    )
-    advice = f"as root, add the line user_allow_other to {FUSE_CONF}"
-    return [*findings, warn("fuse.conf", found, advice)]
+    return [*findings, ok("fuse.conf", f"no user_allow_other: only uid {uid} can use its mounts")]
 
 
 def judge_huge_tmpfs(
@@ -179,7 +197,25 @@ def judge_memory(
     return ok("memory", f"{found}; a mount gets {size_text(wanted_bytes)} by default")
 
 
-def judge_cgroups(limits: Iterable[memory.CgroupLimit], total_bytes: int) -> list[DoctorFinding]:
+def judge_job_memory(
+    limit_bytes: int, available_bytes: int, tmpfs: str, tmpfs_free_bytes: int
+) -> DoctorFinding:
+    """Judges the memory of `ckptfs run` without root, which takes only what is free, in the directory *tmpfs*."""
+    wanted_bytes = min(limit_bytes // DEFAULT_SHARE, available_bytes)
+    found = f"{size_text(available_bytes)} available of {size_text(limit_bytes)}"
+    if tmpfs_free_bytes < wanted_bytes // 2:
+        found += (
+            f", but files can use only the {size_text(tmpfs_free_bytes)} that are free in {tmpfs}"
+        )
+        advice = "free or enlarge it (Docker: --shm-size), or set CKPTFS_RUN_DIR to a larger tmpfs"
+        return warn("memory", found, advice)
+    room = size_text(min(wanted_bytes, tmpfs_free_bytes))
+    return ok("memory", f"{found}; files may use {room} by default")
+
+
+def judge_cgroups(
+    limits: Iterable[memory.CgroupLimit], total_bytes: int, *, is_user: bool = False
+) -> list[DoctorFinding]:
     """Judges memory limits below the size of the RAM: written pages count for the cgroup of the writing process."""
     advice = (
         "files that a process writes to the mount count towards its cgroup's limit: choose --size below the limit "
@@ -190,7 +226,8 @@ def judge_cgroups(limits: Iterable[memory.CgroupLimit], total_bytes: int) -> lis
         if limit.limit_bytes < total_bytes:
             allowed, free = size_text(limit.limit_bytes), size_text(limit.free_bytes)
             found = f"{limit.path} allows {allowed}, of which {free} are free"
-            findings.append(warn("cgroup", found, advice))
+            # each job of Slurm has a limit, and `ckptfs run` keeps its files below it
+            findings.append(ok("cgroup", found) if is_user else warn("cgroup", found, advice))
     return findings or [ok("cgroup", "no memory limit below this node's RAM")]
 
 
@@ -200,6 +237,6 @@ def judge_swap(meminfo: dict[str, int]) -> DoctorFinding:
         found = (
             f"{size_text(total)} of swap: if memory gets short, checkpoints may be swapped to disk"
         )
-        advice = "turn it off (swapoff -a), or choose a --size well below the free memory"
+        advice = "choose a --size well below the free memory, or turn swap off as root (swapoff -a)"
         return warn("swap", found, advice)
     return ok("swap", "none, so files stay in RAM")

@@ -87,7 +87,9 @@ def why_no_mount() -> str:
         return "root lacks CAP_SYS_ADMIN"
     if (helper := shutil.which("fusermount3")) is None:
         return "fusermount3 (package fuse3) is not installed"
-    if _status("NoNewPrivs") or _only_id("uid") is not None:
+    if _only_id("uid") is not None:  # of a container, or of `ckptfs run`
+        return "fusermount3 gets no privileges in this user namespace"
+    if _status("NoNewPrivs"):
         return "fusermount3 gets no privileges in this container"
     try:
         pwd.getpwuid(os.getuid())

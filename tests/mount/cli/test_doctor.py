@@ -90,7 +90,7 @@ def test_passthrough():
 def test_privileges():
     refusal = namespaces.explain_refusal(errno.ENOSPC)
     (contained,) = doctor_rules.judge_privileges(1000, "no helper", None, "")
-    assert level(contained) == "warn" and "ckptfs run" in contained.found
+    assert level(contained) == "ok" and "ckptfs run" in contained.found
     assert doctor_rules.judge_privileges(1000, "", refusal, "")[1].advice == refusal.remedy
     (root,) = doctor_rules.judge_privileges(0, "", None, "")
     assert level(root) == "ok"
@@ -100,9 +100,31 @@ def test_privileges():
     assert level(helpless) == "fail"
     assert "fuse3" in helpless.advice
     allowed = doctor_rules.judge_privileges(1000, "", None, "user_allow_other\n")
-    assert [level(finding) for finding in allowed] == ["warn", "ok"]
+    assert [level(finding) for finding in allowed] == ["ok", "ok"]
     commented = doctor_rules.judge_privileges(1000, "", None, "#user_allow_other\n")
-    assert [level(finding) for finding in commented] == ["warn", "warn"]
+    assert [level(finding) for finding in commented] == ["ok", "ok"]
+    assert "only uid 1000" in commented[1].found and "only" not in allowed[1].found
+    assert level(*doctor_rules.judge_privileges(0, "no capability", None, "")) == "warn"
+
+
+def test_user_is_warned_only_of_what_a_job_lacks():
+    assert level(doctor_rules.judge_kernel("5.14.0-427.el9", is_user=True)) == "ok"
+    assert level(doctor_rules.judge_kernel("4.18.0", is_user=True)) == "fail"
+    of_slurm = CgroupLimit("/sys/fs/cgroup/job_7", 4 * GIB, 0, 0)
+    assert level(*doctor_rules.judge_cgroups([of_slurm], 24 * GIB, is_user=True)) == "ok"
+    assert level(doctor_rules.judge_job_memory(24 * GIB, 8 * GIB, "/dev/shm", 11 * GIB)) == "ok"
+    assert level(doctor_rules.judge_job_memory(24 * GIB, 8 * GIB, "/dev/shm", 64 << 20)) == "warn"
+
+
+def test_verdict_names_the_worst_findings():
+    findings = [doctor_rules.ok("kernel", "new")]
+    assert doctor_rules.verdict_of(findings).startswith("ckptfs works here; ")
+    findings.append(doctor_rules.judge_swap({"SwapTotal": GIB}))
+    assert "works here, with warnings about: swap;" in doctor_rules.verdict_of(findings)
+    findings += doctor_rules.judge_privileges(1, "", namespaces.explain_refusal(errno.ENOSPC), "")
+    assert "only with --durable" in doctor_rules.verdict_of(findings)
+    findings.append(doctor_rules.judge_kernel("3.10"))
+    assert doctor_rules.verdict_of(findings) == "ckptfs does not work here yet; solve: kernel"
 
 
 @pytest.mark.parametrize(
