@@ -83,7 +83,26 @@ class CommandGroup(click.Group):
             raise click.UsageError(text, ctx) from error
         if command is not None and not ctx.resilient_parsing:
             warn_of_repeats(command, rest, ctx)
+            rest = with_home_directories(command, rest)
         return name, command, rest
+
+
+def with_home_directories(command: click.Command, arguments: Sequence[str]) -> list[str]:
+    """Expands a leading ~ in the values of options. The shell leaves it in --over=~/run, and in quotes."""
+    words = list(arguments)
+    if isinstance(command, click.Group):
+        return words  # only its subcommand knows the options
+    options = (option for option in command.params if isinstance(option, click.Option))
+    with_value = {name for option in options if not option.is_flag for name in option.opts}
+    for at, word in enumerate(words):
+        if word == "--":
+            break
+        name, equals, value = word.partition("=")
+        if at and words[at - 1] in with_value:
+            words[at] = os.path.expanduser(word)
+        elif equals and name.startswith("--"):
+            words[at] = f"{name}={os.path.expanduser(value)}"
+    return words
 
 
 def warn_of_repeats(
