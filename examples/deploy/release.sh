@@ -75,6 +75,7 @@ install_libraries() {
 build_archive() {
     mkdir "$tree/share"
     cp examples/deploy/systemd/ckpt.toml "$dist"/wheels/*.whl "$tree/share"
+    install examples/deploy/demo.sh "$tree/demo"
     # Python cannot save compiled modules in a read-only directory. With hashes, they stay valid in a copy.
     quietly conda_python -m compileall -q --invalidation-mode checked-hash -s "$tree" -p $prefix "$tree/lib"
     chmod -R u+w,go=u-w "$tree"
