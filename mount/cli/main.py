@@ -24,7 +24,7 @@ from mount.system.isolated import explain_missing
 
 # the commands of each module; their functions have the same names, with "_" for "-"
 MODULES = {
-    "mount.cli.bench.command": ("bench",),
+    "mount.launcher.bench.command": ("bench",),
     "mount.cli.cluster": ("nodes", "certs", "whatif", "drain", "token", "recover-quorum"),
     "mount.cli.completion": ("completion",),
     "mount.cli.config": ("config", "policy"),

@@ -21,8 +21,9 @@ from fs.storage.directory.tree import MISSING, Tree
 from fs.storage.object_metadata import is_symlink, is_usable_part, key_part
 
 LAST_CHARACTER = "\U0010ffff"  # prefix + LAST_CHARACTER sorts after all keys below the prefix
+SCRATCH = f"{HIDDEN}.bench-"  # begins the name of a temporary directory of `ckptfs bench`
 # NFS gives such a name to a deleted file that is still open
-_NO_OBJECT = re.compile(rf"(?:\.nfs|{re.escape(STAGING)})[0-9a-f]{{16,}}")
+_NO_OBJECT = re.compile(rf"(?:\.nfs|{re.escape(STAGING)}|{re.escape(SCRATCH)})[0-9a-f]{{16,}}")
 
 
 class DirectoryListing:

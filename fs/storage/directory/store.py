@@ -50,7 +50,7 @@ from fs.storage.directory.atomic_files import (
 )
 from fs.storage.directory.attributes import AttributeTable, has_grown, is_plain, plain_etag
 from fs.storage.directory.directories import Directories
-from fs.storage.directory.listing import DirectoryListing
+from fs.storage.directory.listing import SCRATCH, DirectoryListing
 from fs.storage.directory.open_object import OpenObject
 from fs.storage.directory.outside_changes import OutsideChanges, is_foreign
 from fs.storage.directory.parts import MultipartFiles
@@ -107,6 +107,8 @@ class DirectoryStore:
     def owners_above(self) -> dict[str, bytes]:
         records = {}
         for parent in Path(os.path.realpath(os.fsdecode(self._root))).parents:
+            if parent.name.startswith(SCRATCH):
+                break  # the stores above do not list it
             with contextlib.suppress(OSError):
                 # any user could plant a record in a directory like /tmp
                 trusted = 0, os.geteuid(), parent.stat().st_uid

@@ -112,7 +112,14 @@ def _open_targets(
     else:
         notes.append("skipped the raw arena: only root can write to it")
     targets.append(target(SHM, SHM_DIRECTORY))
-    return targets + [target(name, Path(name)) for name in options.directories]
+    for name in options.directories:
+        if os.stat(name).st_dev == targets[0].path.stat().st_dev:
+            notes.append(f"skipped {name}: it is on the mount itself")
+        else:
+            targets.append(target(name, Path(name)))
+    if run.is_of_job():
+        notes.append("to see what a job gains, run `ckptfs bench DIR` without `ckptfs run`")
+    return targets
 
 
 def _limit_size(options: BenchOptions, targets: Sequence[Target], notes: list[str]) -> int:

@@ -21,6 +21,7 @@ from fs.checkpoints.aside import ROLLBACK, folder_name
 from fs.checkpoints.names import ASIDE, has_temporary, is_log
 from fs.storage.base import ABSENT, HIDDEN, ObjectMissing, StoreError
 from fs.storage.directory.directories import STAGING
+from fs.storage.directory.listing import SCRATCH
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, Intent, NameChange
 from fs.storage.manifests import (
@@ -93,7 +94,7 @@ class PlainStore(WithoutMount):
                 return
             with os.scandir(path) as listing:
                 for entry in listing:
-                    if entry.name != HIDDEN and not entry.name.startswith(STAGING):
+                    if entry.name != HIDDEN and not entry.name.startswith((STAGING, SCRATCH)):
                         with contextlib.suppress(FileNotFoundError):
                             yield _report(entry.path, entry.stat(follow_symlinks=False))
         except (FileNotFoundError, NotADirectoryError):

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.platforms import building, downloads
-from tests.deploy.platforms.release import NODE, ONE_JOB, Root, overlay, run_quickstart
+from tests.deploy.platforms.release import ENV, NODE, ONE_JOB, Root, overlay, run_quickstart
 from tests.deploy.platforms.slurm import run_isolated
 from tests.fs.upload.test_killed import S3
 from tests.support.harness import REPO_ROOT
@@ -66,6 +66,20 @@ def root(request: pytest.FixtureRequest, unpacked: Path, tmp_path: Path) -> Iter
 
 def test_job_resumes_after_its_crash_and_that_of_its_node(root, tmp_path):
     run_quickstart(root, tmp_path)
+
+
+def test_user_runs_the_demonstration_and_the_benchmark(root):
+    root.run("chmod 1777 /tmp; ! command -v python3")
+    script = "'/my tools/demo'; ckptfs bench /tmp --size-mib 8 --rounds 1; find /tmp /dev/shm -user 4001 -type f"
+    # the kernel refuses user namespaces in a plain chroot
+    enter = 'mount --move . /; exec chroot --userspec=4001:4001 . sh -ec "$1"'
+    command = ["unshare", "--mount", "sh", "-ec", enter, "-", script]
+    output = subprocess.check_output(
+        command, cwd=root.path, env=ENV, text=True, timeout=building.TIMEOUT_S
+    )
+    without, with_prefix = output.split("2. With ckptfs")
+    assert "cannot load" in without and "resumed from step 200" in with_prefix
+    assert output.splitlines()[-1].startswith("verdict: ")
 
 
 def test_store_is_trusted_by_the_machines_certificates(root, rgw):

@@ -398,6 +398,18 @@ def test_tasks_save_and_load_in_the_direct_lane(
     assert [path.read_bytes() == weights for path in store.glob("?/weights")] == [True] * 5
 
 
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_benchmark_gives_one_verdict_for_all_tasks(slurm: Slurm, launcher: str) -> None:
+    directory = slurm.home / f"bench-{launcher}"
+    slurm.run("mkdir", str(directory))
+    bench = f"{slurm.shared}/ckptfs/bin/ckptfs bench {directory} --size-mib 10 --rounds 1"
+    job = slurm.submit(f"{LAUNCHERS[launcher]} {bench}", tasks=2)
+    assert job.wait_for_end() == "COMPLETED"
+    (heading,) = job.lines(f"{directory}: ")
+    assert "5 tasks on 3 nodes" in heading and len(job.lines("verdict: ")) == 1
+    assert list(directory.iterdir()) == [] and "bench" not in slurm.leftovers()
+
+
 def run_isolated(file: str) -> int:
     """Runs the tests of a file in namespaces without a network, and returns pytest's status."""
     tests = [sys.executable, "-m", "pytest", "-q", file, *sys.argv[1:]]

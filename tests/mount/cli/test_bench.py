@@ -91,7 +91,7 @@ def test_removes_directories_of_killed_benchmarks_only(tmp_path):
 
 
 def bench_command(mount, *arguments: str) -> list[str]:
-    code = "from mount.cli.bench.command import bench; bench()"
+    code = "from mount.launcher.bench.command import bench; bench()"
     tiny = ["--size-mib", "4", "--rounds", "1", "--operations", "20", "--entries", "200"]
     return [sys.executable, "-c", code, str(mount.path), *tiny, "--no-torch", *arguments]
 
