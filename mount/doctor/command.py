@@ -329,7 +329,7 @@ def print_findings(findings: list[DoctorFinding], columns: int) -> None:
     "--config", "config_path", type=click.Path(path_type=Path), help="Configuration file (TOML)."
 )
 @click.option("--disk", type=click.Path(), help="Directory on a local disk to try.")
-@click.option("--durable", help="Object store to try: s3://BUCKET/PREFIX or a directory.")
+@click.option("--durable", help="Store to try: s3://BUCKET/PREFIX or a directory.")
 @click.option(
     "--s3-endpoint", "endpoint_url", help="S3 server other than AWS: http(s)://HOST[:PORT]."
 )
@@ -351,7 +351,7 @@ def doctor(
 ) -> None:
     """Check this machine, and MOUNTPOINT if given, for problems that prevent mounting or make it slow.
 
-    With an object store (--durable, --config, or that of the mount), try each kind of request on it.
+    With a store (--durable, --config, or that of the mount), try each kind of request on it.
 
     Without root, check what `ckptfs run` needs. Each problem comes with advice, and the last line is a verdict.
     Exit status: 1 if mounting is not possible.
@@ -364,7 +364,7 @@ def doctor(
         say_warnings(loaded.warnings)
         given = loaded.settings
         if not (given.durable or config_path):
-            raise click.UsageError("name the object store to try: --durable URL")
+            raise click.UsageError("name the store to try: --durable URL")
     settings = _settings_to_check(given, mountpoint)
     findings = check_libraries(settings)
     # the other checks use the libraries
