@@ -11,6 +11,7 @@ Inode numbers therefore stay below 2**61.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -130,3 +131,13 @@ class SpaceUse(NamedTuple):
 
 # called with the name of a point at which a test can kill the process
 Fault = Callable[[str], None]
+
+
+class Source(enum.IntEnum):
+    """Where the bytes of a read have come from, the nearest first. The numbers are stored."""
+
+    UNKNOWN = 0
+    RAM = 1
+    DISK = 2
+    NODE = 3
+    STORE = 4

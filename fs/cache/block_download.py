@@ -154,6 +154,8 @@ class BlockDownloader:
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
             with self._reserving(arena_bytes):
                 if await self._try_block(file, run.next, source) or file.is_closed:
+                    for found in source.used:
+                        self._arena.sources.note(file.ino, file.version, found.key)
                     return run.next + 1
             attempt += 1
             url = await source.report_corrupt()
@@ -241,6 +243,8 @@ class BlockDownloader:
                     except Unreadable:  # another writer took the space
                         is_well = False
                     nursery.cancel_scope.cancel()
+        if stream.done > offsets.start:
+            self._arena.sources.note(file.ino, file.version, found.key)
         publish(-(-stream.done // RANGE_BYTES))
         return is_well
 
@@ -261,6 +265,7 @@ class BlockDownloader:
                 run.has_news = trio.Event()
             if run.arriving > run.next:
                 arrived_s = trio.current_time()
+                self._arena.sources.note(file.ino, file.version, found.key)
                 publish(run.arriving)
                 if self._arena.space().free_bytes < RANGE_BYTES:
                     return False

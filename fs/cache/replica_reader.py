@@ -190,6 +190,11 @@ class ReplicaReader:
             reader._first = first.copy, shared_slots if first.is_downloading else self._slots
         return reader
 
+    @property
+    def used(self) -> Collection[StoredObject]:
+        """The copies that have answered since the last corrupt block."""
+        return self._used
+
     def is_current(self) -> bool:
         attr = self._index.attr(self._ino)
         return attr is not None and attr.version == self._version

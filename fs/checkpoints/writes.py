@@ -17,7 +17,7 @@ import msgspec
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import NAMES_CACHED, Group, jobs_in
 from fs.checkpoints.records import SavedFile, may_hold_weights
-from fs.types import NO_INODE, InodeNumber
+from fs.types import NO_INODE, InodeNumber, Source
 
 WriterId = tuple[int, int]  # the arena, and a number in it
 GroupOf = Callable[[str], Group | None]  # returns the named checkpoint of a key
@@ -98,6 +98,7 @@ class FileRead(msgspec.Struct, frozen=True, array_like=True):
     key: str
     mtime_ns: int
     ended_ns: int
+    source: Source = Source.UNKNOWN  # the farthest one of its role
 
 
 class Writer(msgspec.Struct, frozen=True, array_like=True):

@@ -2,6 +2,7 @@
 
 Invariants:
 - A figure that was not measured is None.
+- A save that is torn or undone does not count. Its time is lost work.
 - A best.pt between the saves adds to the totals, and to nothing else.
 - Lost time is training: it has neither the time of saves, nor any time in which no job ran.
 """
@@ -15,13 +16,22 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from fs.checkpoints.records import replace
+from fs.history.dividing import patience_ns
 from fs.history.events import FailureEvent, LoadEvent, Period, RunHistory, SaveEvent
-from fs.history.interval import MIN_FAILURES, MIN_SAVE_S, best_interval_s, waste
+from fs.history.interval import (
+    MIN_FAILURES,
+    MIN_INTERVAL_S,
+    MIN_MTBF_S,
+    MIN_SAVE_S,
+    best_interval_s,
+    waste,
+)
 
 RECENT_SAVES = 20  # they show how the job saves today
 EXIT_S = 60.0  # a job that ends in a save, or because of one, has ended by then
 EXIT_SHARE = 0.1  # of its interval, if that is less
 CUT_SHARE = 0.9  # of the usual size; a smaller save may be cut off
+UNDONE = "the job left a save that a recovery has undone"
 
 
 class Spread(msgspec.Struct):
@@ -30,7 +40,10 @@ class Spread(msgspec.Struct):
 
 
 class SaveCosts(msgspec.Struct):
-    """*replicated_s*, *durable_s*: from the end of a save. *interval_s*: the training between two recent saves."""
+    """*replicated_s*, *durable_s*: from the end of a save. *interval_s*: the training between two recent saves.
+
+    *left_out*: the saves that are undone or may be incomplete.
+    """
 
     count: int
     total_bytes: int
@@ -41,6 +54,7 @@ class SaveCosts(msgspec.Struct):
     replicated_s: Spread | None
     durable_s: Spread | None
     interval_s: float | None
+    left_out: int
 
 
 class FailureCosts(msgspec.Struct):
@@ -60,10 +74,20 @@ class FailureCosts(msgspec.Struct):
     lost_steps: int | None
     resumed_step: int | None
     reload_s: float | None
+    node: str | None
+    resumed_from: str | None
+
+
+class Resume(msgspec.Struct):
+    """A job had loaded a save at *at_ns*. *source*: "ram", "disk", "node" or "store"."""
+
+    at_ns: int
+    step: int | None
+    source: str | None
 
 
 class IntervalAdvice(msgspec.Struct):
-    """*waste*, *waste_today*, *gain*: shares of the time. *limited_by*: "replicated", "durable" or ""."""
+    """*waste*, *waste_today*, *gain*: shares of the time. *limited_by*: "replicated", "durable", "minimum" or ""."""
 
     mtbf_s: float
     is_mtbf_given: bool
@@ -86,6 +110,7 @@ class RunCosts(msgspec.Struct):
     advice: IntervalAdvice | None
     alive: list[Period]
     events: list[SaveEvent]
+    resumes: list[Resume]
 
     @property
     def lost_s(self) -> float:
@@ -94,8 +119,8 @@ class RunCosts(msgspec.Struct):
 
 def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) -> RunCosts:
     """Returns the costs since a time. *mtbf_s* replaces the mean time between the failures that were seen."""
-    run = replace(run, failures=[_before_restart(run, one) for one in run.failures])
-    extras = [save for save in run.saves if save.is_extra]
+    run = replace(run, failures=[_before_restart(run, one) for one in _with_recoveries(run)])
+    extras = [save for save in run.saves if save.is_extra and not save.is_broken]
     if usual := [save for save in run.saves if not save.is_extra]:
         run = replace(run, saves=usual)
     else:
@@ -127,11 +152,14 @@ def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) ->
         replicated_s=_delays(timed, "replicated"),
         durable_s=_delays(timed, "durable"),
         interval_s=_interval_s(replace(run, saves=saves[-RECENT_SAVES:])) or _interval_s(recent),
+        left_out=sum(save.ended_ns >= since_ns for save in broken),
     )
     counted = sum(failure.is_counted for failure in failures)
-    seen_s = running_s / counted if counted >= MIN_FAILURES else None
+    seen_s = running_s / counted if MIN_FAILURES <= counted <= running_s / MIN_MTBF_S else None
     advice = _advise(recent, costs, mtbf_s or seen_s, is_given=mtbf_s is not None)
-    return RunCosts(running_s, run.is_running, costs, failures, advice, alive, events)
+    loads = (load for load in run.loads if load.ended_ns >= since_ns)
+    resumes = [Resume(load.ended_ns, load.step, _source_of(load)) for load in loads]
+    return RunCosts(running_s, run.is_running, costs, failures, advice, alive, events, resumes)
 
 
 # saves
@@ -161,22 +189,46 @@ def _part_after(save: SaveEvent, since_ns: int) -> SaveEvent:
 
 
 def _broken_saves(run: RunHistory) -> set[SaveEvent]:
-    """Returns the last save of each dead job if it is smaller than those before, probably through the death."""
-    broken = set()
+    """Returns the saves that are known to be broken, and those that the death of their job has probably cut off."""
+    broken = {save for save in run.saves if save.is_broken and not _has_served(run, save)}
     for failure in run.failures:
         at = run.position(failure.active_ns) - 1
-        before = [run.saves[one] for one in range(at) if one not in broken][-2:]
-        if not before or not _is_smaller(last := run.saves[at], before):
+        if at < 0 or (last := run.saves[at]).count > 1 or _has_served(run, last):
             continue
-        # a job that has trained on had finished its last.pt, and only had no new best.pt
-        limit_s = EXIT_S
-        if not failure.is_of_node:
-            limit_s = min(limit_s, (last.ended_ns - before[-1].ended_ns) / 2e9)
-        has_died_in_it = not failure.is_doubtful and (failure.at_ns - last.ended_ns) / 1e9 < limit_s
-        load = _load_after(run, failure)
-        if load.saved_ns < last.began_ns if load else has_died_in_it:
-            broken.add(at)
-    return {run.saves[at] for at in broken}
+        before = [save for save in run.saves[:at] if save not in broken][-2:]
+        others = before or [save for save in run.saves[at + 1 :] if save not in broken][:2]
+        load, lived_ns = _load_after(run, failure), failure.at_ns - last.ended_ns
+        if not others:
+            # Nothing shows which files the only save should have, and a cut would still wait for more.
+            is_sudden = failure.is_exact and not (failure.is_doubtful or failure.is_terminated)
+            is_early = lived_ns < patience_ns(last.began_ns - last.born_ns)
+            is_broken = last.is_open_ended and is_sudden and is_early
+        elif not _is_smaller(last, others):
+            is_broken = False
+        elif not before:
+            is_broken = True  # the next job has started anew, and saves more
+        elif load is not None:
+            is_broken = load.saved_ns < last.began_ns
+        else:
+            # a job that has trained on had finished its last.pt, and only had no new best.pt
+            limit_s = EXIT_S
+            if not failure.is_of_node:
+                limit_s = min(limit_s, (last.ended_ns - before[-1].ended_ns) / 2e9)
+            rest_ns = max(0, (before[-1].busy_ns or 0) // before[-1].count - (last.busy_ns or 0))
+            is_broken = not failure.is_doubtful and (lived_ns - rest_ns) / 1e9 < limit_s
+        if is_broken:
+            broken.add(last)
+    return broken
+
+
+def _has_served(run: RunHistory, save: SaveEvent) -> bool:
+    """Returns whether a job has loaded a save, and has then made its own."""
+    for load in run.loads:
+        if save.began_ns <= load.saved_ns <= save.ended_ns:
+            following = run.saves[run.position(load.ended_ns) :][:1]
+            if any(one.born_ns <= load.ended_ns for one in following):
+                return True
+    return False
 
 
 def _is_smaller(save: SaveEvent, others: list[SaveEvent]) -> bool:
@@ -187,11 +239,13 @@ def _is_smaller(save: SaveEvent, others: list[SaveEvent]) -> bool:
 
 
 def _neighbours(run: RunHistory) -> list[tuple[SaveEvent, SaveEvent]]:
-    """Returns the pairs of saves with only training between them."""
+    """Returns the pairs of saves with only training between them. Two jobs may save in one directory in turns."""
     breaks_ns = [*(end for _, end in run.alive), *(one.at_ns for one in run.failures)]
+    by_job = itertools.pairwise(sorted(run.saves, key=lambda save: save.born_ns))
+    pairs = [(old, new) for old, new in by_job if old.born_ns == new.born_ns]
     return [
         (old, new)
-        for old, new in itertools.pairwise(run.saves)
+        for old, new in pairs or itertools.pairwise(run.saves)  # each save may have its own process
         if old.count == new.count == 1
         and not any(old.ended_ns <= at_ns < new.began_ns for at_ns in breaks_ns)
     ]
@@ -215,6 +269,25 @@ def _steps_per_s(run: RunHistory) -> float | None:
 
 
 # failures
+
+
+def _with_recoveries(run: RunHistory) -> list[FailureEvent]:
+    """Returns the failures. A recovery proves one, also if the job's exit status is 0 or unknown."""
+    failures = list(run.failures)
+    for saved_ns, at_ns in run.undone:
+        own = [one for one in failures if one.at_ns >= saved_ns and one.born_ns <= at_ns]
+        if own:
+            failures[failures.index(own[-1])] = replace(own[-1], is_doubtful=False)
+            continue
+        lives = [period for period in run.alive if period[0] <= at_ns and period[1] >= saved_ns]
+        born_ns, ended_ns = lives[-1] if lives else (at_ns, at_ns)
+        ended_ns = min(ended_ns, at_ns)
+        failures.append(FailureEvent(ended_ns, ended_ns, born_ns, UNDONE, is_exact=False))
+    return sorted(failures, key=lambda failure: failure.at_ns)
+
+
+def _source_of(load: LoadEvent | None) -> str | None:
+    return load.source.name.lower() if load and load.source else None
 
 
 def _next_save(run: RunHistory, failure: FailureEvent) -> SaveEvent | None:
@@ -280,6 +353,8 @@ def _failure_costs(
         lost_steps=None if pace is None else round(steps_s * pace),
         resumed_step=None if load is None else load.step,
         reload_s=None if load is None else max(0, load.ended_ns - at_ns) / 1e9,
+        node=failure.dead_node or failure.node or None,
+        resumed_from=_source_of(load),
     )
 
 
@@ -326,6 +401,8 @@ def _advise(
     delays = filter(None, (getattr(costs, f"{tier}_s"), _delays(recent.saves[1:], tier)))
     if (delay_s := max((delay.median for delay in delays), default=0.0)) > interval_s:
         interval_s, limited_by = delay_s, tier
+    if interval_s < MIN_INTERVAL_S:
+        interval_s, limited_by = MIN_INTERVAL_S, "minimum"
     pace, least = _steps_per_s(recent), waste(interval_s, save_s, mtbf_s)
     today = None
     if costs.interval_s is not None:

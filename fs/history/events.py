@@ -17,6 +17,7 @@ import msgspec
 
 from fs.checkpoints.records import replace
 from fs.storage.object_metadata import ALL_READERS
+from fs.types import Source
 
 MAX_RUNS, MAX_EVENTS, MAX_RUN_EVENTS = 256, 4096, 1000
 MAX_PARTNERS = 4
@@ -45,12 +46,49 @@ class SaveEvent(msgspec.Struct, frozen=True, array_like=True):
     durable_ns: _Natural = 0
     count: Annotated[int, msgspec.Meta(ge=1)] = 1
     is_extra: bool = False  # only a best.pt, which comes at times of its own
+    is_broken: bool = False  # it is torn, undone, or doubted by the keeper
+    is_open_ended: bool = False  # no small file and no rename has followed its weights
 
     def is_same(self, other: SaveEvent) -> bool:
         """Returns whether two events are about one save. Background saves of different steps can overlap."""
         if self.began_ns > other.ended_ns or other.began_ns > self.ended_ns:
             return False
         return self.step == other.step or None in (self.step, other.step)
+
+    def with_facts_of(self, other: SaveEvent) -> SaveEvent:
+        """Adds the fate of this save, as another view of it knows that."""
+        return replace(
+            self,
+            replicated_ns=max(self.replicated_ns, other.replicated_ns),
+            durable_ns=max(self.durable_ns, other.durable_ns),
+            is_broken=self.count == 1 and (self.is_broken or other.is_broken),
+        )
+
+    def with_part(self, later: SaveEvent) -> SaveEvent:
+        """Returns the save that consists of two parts."""
+        ended_ns = max(self.ended_ns, later.ended_ns)
+        return SaveEvent(
+            self.began_ns,
+            ended_ns,
+            None if None in (self.busy_ns, later.busy_ns) else ended_ns - self.began_ns,
+            self.size + later.size,
+            self.files + later.files,
+            min(self.born_ns, later.born_ns),
+            later.step if self.step is None else self.step,
+            _later(self.replicated_ns, later.replicated_ns),
+            _later(self.durable_ns, later.durable_ns),
+            is_extra=self.is_extra and later.is_extra,
+            is_broken=self.is_broken or later.is_broken,
+            is_open_ended=later.is_open_ended,
+        )
+
+
+def _later(first_ns: int, second_ns: int) -> int:
+    return max(first_ns, second_ns) if first_ns and second_ns else 0
+
+
+def _extent(save: SaveEvent) -> tuple[int, int, bool]:
+    return save.size, save.ended_ns, save.step is not None
 
 
 class FailureEvent(msgspec.Struct, frozen=True, array_like=True):
@@ -66,6 +104,7 @@ class FailureEvent(msgspec.Struct, frozen=True, array_like=True):
     is_terminated: bool = False  # with SIGTERM, which lets a job save first
     is_doubtful: bool = False  # its exit status is unknown
     dead_node: str = ""  # one without a process that saves, which died at about that time
+    node: str = ""  # where it happened, if that is known
 
 
 class LoadEvent(msgspec.Struct, frozen=True, array_like=True):
@@ -75,13 +114,14 @@ class LoadEvent(msgspec.Struct, frozen=True, array_like=True):
     ended_ns: _Natural
     saved_ns: _Natural
     step: _Natural | None = None
+    source: Source = Source.UNKNOWN  # the farthest one of its files
 
 
-def union(periods: Iterable[Period], gap_ns: int = 0) -> list[Period]:
-    """Joins the periods that overlap, or are at most *gap_ns* apart."""
+def union(periods: Iterable[Period]) -> list[Period]:
+    """Joins the periods that overlap."""
     joined: list[Period] = []
     for began_ns, ended_ns in sorted(periods):
-        if joined and began_ns <= joined[-1][1] + gap_ns:
+        if joined and began_ns <= joined[-1][1]:
             joined[-1] = joined[-1][0], max(ended_ns, joined[-1][1])
         else:
             joined.append((began_ns, max(began_ns, ended_ns)))
@@ -93,6 +133,8 @@ class RunHistory(msgspec.Struct):
 
     *alive*: when a job was running. *partners*: other directories in which its processes have saved.
     *since_ns*: earlier events are forgotten. *readers*: the read bits of those who could list it when it was seen last.
+    *undone*: for each recovery, the time of the save that it went back to, and its own. *node*: that of its last job,
+    if only one has saved. *dropped_ns*: the last sign of life of the other runs that the history has forgotten.
     """
 
     directory: str
@@ -105,6 +147,9 @@ class RunHistory(msgspec.Struct):
     is_running: bool = False
     since_ns: _Natural = 0
     readers: int = ALL_READERS
+    undone: list[Period] = []
+    node: str = ""
+    dropped_ns: _Natural = 0
 
     @property
     def id(self) -> RunId:
@@ -116,7 +161,7 @@ class RunHistory(msgspec.Struct):
         return self.alive[-1][1] if self.alive else 0
 
     def count_events(self) -> int:
-        return len(self.saves) + len(self.failures) + len(self.loads) + len(self.alive)
+        return sum(map(len, (self.saves, self.failures, self.loads, self.alive, self.undone)))
 
     def count_saves(self, after_ns: int = 0, before_ns: int = 1 << 62) -> int:
         saves = self.saves[self.position(after_ns) : self.position(before_ns)]
@@ -141,26 +186,28 @@ class RunHistory(msgspec.Struct):
         for known in self.saves[max(0, at - 1) : max(at + 1, self.position(save.ended_ns))]:
             if not known.is_same(save):
                 continue
-            is_better = known.busy_ns is None or (known.count == 1 and save.size >= known.size)
-            save = replace(
-                save if is_better and save.busy_ns is not None else known,
-                replicated_ns=max(save.replicated_ns, known.replicated_ns),
-                durable_ns=max(save.durable_ns, known.durable_ns),
+            is_better = known.busy_ns is None or (
+                known.count == 1 and _extent(save) > _extent(known)
             )
+            is_better &= save.busy_ns is not None
+            save = save.with_facts_of(known) if is_better else known.with_facts_of(save)
             self.saves.remove(known)
         self.saves.insert(self.position(save.began_ns), save)
         self.add_alive((save.began_ns, save.ended_ns))
 
     def withdraw_save(self, began_ns: int) -> None:
-        """Removes the save with this start, unless it has been a safe checkpoint."""
+        """Removes the save with this start, unless its fate is known."""
         for save in self.saves[self.position(began_ns - 1) : self.position(began_ns)]:
-            if save.count == 1 and not (save.replicated_ns or save.durable_ns):
+            if save.count == 1 and not (save.replicated_ns or save.durable_ns or save.is_broken):
                 self.saves.remove(save)
 
     def add_alive(self, *periods: Period) -> None:
         since_ns = self.since_ns
         kept = ((max(began, since_ns), ended) for began, ended in periods if ended >= since_ns)
         self.alive = union((*self.alive, *kept))
+
+    def add_undone(self, *periods: Period) -> None:
+        self.undone = sorted({*self.undone, *(one for one in periods if one[1] >= self.since_ns)})
 
     def add_failure(self, failure: FailureEvent) -> None:
         """Adds a death. Those of the ranks of one job are one failure."""
@@ -192,7 +239,8 @@ class RunHistory(msgspec.Struct):
             if not has_failed and not self.count_saves(early_ns, late_ns):
                 newest = max(known, load, key=lambda one: one.saved_ns)  # last.pt, not best.pt
                 ended_ns = max(known.ended_ns, load.ended_ns)
-                load = replace(newest, born_ns=early_ns, ended_ns=ended_ns)
+                source = max(known.source, load.source)
+                load = replace(newest, born_ns=early_ns, ended_ns=ended_ns, source=source)
                 self.loads.remove(known)
                 break
         bisect.insort(self.loads, load, key=lambda one: one.born_ns)
@@ -203,7 +251,8 @@ class RunHistory(msgspec.Struct):
 
     def merge(self, other: RunHistory) -> None:
         if other.seen_ns > self.seen_ns:
-            self.is_running = other.is_running
+            self.is_running, self.node = other.is_running, other.node
+        self.dropped_ns = max(self.dropped_ns, other.dropped_ns)
         self.readers &= other.readers
         for save in other.saves:
             self.add_save(save)
@@ -212,6 +261,7 @@ class RunHistory(msgspec.Struct):
         for load in other.loads:
             self.add_load(load)
         self.add_alive(*other.alive)
+        self.add_undone(*other.undone)
         self.add_partners(other.partners)
 
     # limits
@@ -224,6 +274,7 @@ class RunHistory(msgspec.Struct):
             failures=[failure for failure in self.failures if failure.at_ns >= since_ns],
             loads=[load for load in self.loads if load.ended_ns >= since_ns],
             alive=[(max(start, since_ns), end) for start, end in self.alive if end >= since_ns],
+            undone=[period for period in self.undone if period[1] >= since_ns],
             since_ns=max(since_ns, self.since_ns),
         )
 
@@ -232,14 +283,14 @@ class RunHistory(msgspec.Struct):
         saves = self._with_sums()
         if len(saves) < len(self.saves):
             return replace(self, saves=saves)
-        times_ns = [save.ended_ns for save in saves] + [end for _, end in self.alive]
+        times_ns = [save.ended_ns for save in saves] + [end for _, end in self.alive + self.undone]
         times_ns += [one.at_ns for one in self.failures] + [one.ended_ns for one in self.loads]
         return self.after(sorted(times_ns)[len(times_ns) // 4] + 1)
 
     def _with_sums(self) -> list[SaveEvent]:
         """Sums up pairs among the older saves, the shortest first. No sum reaches across the end of a job."""
         saves = dict(enumerate(self.saves))
-        kept = {at for at, save in saves.items() if save.busy_ns is None}
+        kept = {at for at, save in saves.items() if save.busy_ns is None or save.is_broken}
         for ended_ns in (*(end for _, end in self.alive), *(one.at_ns for one in self.failures)):
             at = self.position(ended_ns)
             kept.update(range(at - KEPT_NEAR_FAILURE, at))
@@ -290,8 +341,10 @@ class MountHistory:
             # a new run needs time for its second save
             newest = sorted(runs, key=lambda run_id: -runs[run_id].seen_ns)[: MAX_RUNS // 4]
             by_worth.sort(key=lambda run: run.id in newest)
-            for run in by_worth[:-MAX_RUNS]:
-                del runs[run.id]
+            dropped = [runs.pop(run.id) for run in by_worth[:-MAX_RUNS]]
+            dropped_ns = max(max(run.seen_ns, run.dropped_ns) for run in dropped)
+            for run in runs.values():
+                run.dropped_ns = max(run.dropped_ns, dropped_ns)
         while runs:
             largest = max(runs.values(), key=RunHistory.count_events)
             total = sum(run.count_events() for run in runs.values())

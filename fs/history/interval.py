@@ -9,7 +9,11 @@ from __future__ import annotations
 import math
 
 MIN_FAILURES = 3  # fewer give no rate
+MIN_MTBF_S = 600.0  # jobs that die sooner are tests or have a bug, and do not fail at random
 MIN_SAVE_S = 0.001
+MIN_INTERVAL_S = (
+    30.0  # a save also takes time that no filesystem sees, such as the copy from the GPU
+)
 
 
 def best_interval_s(save_s: float, mtbf_s: float) -> float:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import posixpath
+from collections import Counter
 from collections.abc import Sequence
 
+from fs.checkpoints.bursts import MIN_PAUSE_NS, TURN_SHARE
+from fs.checkpoints.completeness import covers, role_of
 from fs.checkpoints.records import replace
+from fs.history.dividing import is_optimizer, patience_ns
 from fs.history.events import RunHistory, SaveEvent
-
-NEAR_NS = 200 * 10**6  # parts of one save follow each other within this time, or their own length
 
 
 def join_runs(runs: Sequence[RunHistory]) -> list[RunHistory]:
@@ -74,47 +76,58 @@ def _joined(parts: list[RunHistory]) -> RunHistory:
     main = [part.directory for part in parts if 2 * part.count_saves() >= parts[0].count_saves()]
     run = RunHistory(_common(main), parts[0].uid)
     saves = [(save, part.directory) for part in parts for save in part.saves if save.count == 1]
-    homes: set[str] = set()  # of the last save
-    for save, home in sorted(saves, key=lambda pair: pair[0].began_ns):
-        if run.saves and home not in homes and _continues(run.saves[-1], save):
-            run.saves[-1] = _together(run.saves[-1], save)
-            homes.add(home)
-        else:
-            run.saves.append(save)
-            homes = {home}
-    run.saves = _with_sums(run.saves, parts)
+    run.saves = _with_sums(_whole_saves(saves), parts)
     for part in parts:
         run.merge(replace(part, saves=[]))
     return replace(run, partners=directories, is_running=any(part.is_running for part in parts))
 
 
-def _continues(first: SaveEvent, second: SaveEvent) -> bool:
-    if first.step is not None and second.step is not None:
-        return first.step == second.step and second.born_ns <= first.ended_ns
-    return second.began_ns - first.ended_ns <= max(NEAR_NS, first.busy_ns or 0)
+def _whole_saves(parts: list[tuple[SaveEvent, str]]) -> list[SaveEvent]:
+    """Joins the parts that each save has in several directories."""
+    counts = Counter(role_of(home) for _, home in parts)
+    saves: list[SaveEvent] = []
+    homes: set[str] = set()  # of the last save
+    for part, home in sorted(parts, key=lambda pair: pair[0].began_ns):
+        if not saves or home in homes or not _continues(saves, homes, part, home, counts):
+            saves.append(part)
+            homes = set()
+        elif _is_other_view(saves[-1], homes, part, home):
+            saves[-1] = max(saves[-1], part, key=lambda save: (save.size, save.step is not None))
+        else:
+            saves[-1] = saves[-1].with_part(part)
+        homes.add(home)
+    return saves
 
 
-def _together(first: SaveEvent, second: SaveEvent) -> SaveEvent:
-    if first.began_ns == second.began_ns:  # the same files, before their names were understood
-        return max(first, second, key=lambda save: (save.size, save.step is not None))
-    ended_ns, busy_ns = max(first.ended_ns, second.ended_ns), None
-    if first.busy_ns is not None and second.busy_ns is not None:
-        busy_ns = min(first.busy_ns + second.busy_ns + NEAR_NS, ended_ns - first.began_ns)
-    return SaveEvent(
-        first.began_ns,
-        ended_ns,
-        busy_ns,
-        first.size + second.size,
-        first.files + second.files,
-        min(first.born_ns, second.born_ns),
-        second.step if first.step is None else first.step,
-        _later(first.replicated_ns, second.replicated_ns),
-        _later(first.durable_ns, second.durable_ns),
-    )
+def _is_other_view(save: SaveEvent, homes: set[str], part: SaveEvent, home: str) -> bool:
+    """Returns whether both have the same files: in run/it100/, and in run/ since that name is understood."""
+    is_inside = part.ended_ns <= save.ended_ns and home.startswith(tuple(homes))
+    is_understood = save.step is not None and part.step is None and str(save.step) in home
+    return save.began_ns == part.began_ns or (is_inside and is_understood)
 
 
-def _later(first_ns: int, second_ns: int) -> int:
-    return max(first_ns, second_ns) if first_ns and second_ns else 0
+def _continues(
+    saves: list[SaveEvent], homes: set[str], part: SaveEvent, home: str, counts: Counter[str]
+) -> bool:
+    """Returns whether a part belongs to the last save. *counts*: the parts of the run, by the role of their home."""
+    last, roles = saves[-1], set(map(role_of, homes))
+    if last.step is not None and part.step is not None:
+        return last.step == part.step and part.born_ns <= last.ended_ns
+    if (pause_ns := part.began_ns - last.ended_ns) <= MIN_PAUSE_NS:
+        return True
+    if part.born_ns > last.ended_ns or role_of(home) in roles or part.is_extra or last.is_extra:
+        return False
+    if is_optimizer(home) != any(map(is_optimizer, homes)) and len(homes) == 1:
+        return True
+    trained_ns = last.began_ns - max([last.born_ns, *(one.ended_ns for one in saves[-2:-1])])
+    fewer, more = sorted((counts[role_of(home)], max(counts[role] for role in roles)))
+    if 2 * fewer < more:
+        return False  # export/ comes at times of its own
+    if fewer == 1:
+        return pause_ns <= patience_ns(trained_ns)
+    # slot_a/ and slot_b/ are written in turns
+    is_equal = covers([last.size], [part.size]) and covers([part.size], [last.size])
+    return not is_equal or pause_ns < TURN_SHARE * trained_ns
 
 
 def _with_sums(saves: list[SaveEvent], parts: list[RunHistory]) -> list[SaveEvent]:

@@ -1,42 +1,42 @@
 """Turns the recent changes in one run into its saves. Pure.
 
-Invariant: a window holds the changes of the last three saves, so the cost of a save does not grow with the history.
+Invariants:
+- A save lasts from its first change to its last, with all pauses between its weights.
+- A window holds the changes of the last three saves, so the cost of a save does not grow with the history.
 """
 
 from __future__ import annotations
 
 import bisect
-from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
-from typing import NamedTuple
+from collections import Counter, defaultdict
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 
-from fs.checkpoints.bursts import Burst, saves_of
+from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
+from fs.checkpoints.completeness import role_of
+from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.names import is_result, jobs_in
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId
-from fs.history.events import RunHistory, SaveEvent, union
-from fs.history.places import is_best_copy, step_of
+from fs.history.dividing import SETTLE_NS, Writers, by_job, saves_in
+from fs.history.events import Period, RunHistory, SaveEvent
+from fs.history.places import directories_up, is_best_copy, step_of
 
 MAX_WINDOW = 100_000
 KEPT_SAVES, MAX_PARTS = 3, 16
-PAUSE_NS = 10 * SECOND_NS  # a longer one between two files of a save is other work
 
-
-class _Birth(NamedTuple):
-    at_ns: int
-    parent: WriterId | None
-
-
-_Changes = dict[tuple[WriterId, Kind, str, int], tuple[Write, _Birth]]
+_Changes = dict[tuple[WriterId, Kind, str, int], Write]
 
 
 class SaveWindow:
-    """The last changes in a run, each with the start of its process."""
+    """The last changes in a run."""
 
     def __init__(self) -> None:
         self._recorded: dict[WriterId, _Changes] = {}  # as the record of writers has them
         self._of_saves: _Changes = {}  # it may forget these before their save has ended
+        self._writers: dict[WriterId, Writer] = {}
         self._since_ns = 0
-        self._last_ns = 0  # the start of the last recorded save, which further files can change
+        self._measured: list[tuple[SaveEvent, Burst]] = []
+        self._last_ns: list[int] = []  # the starts of the saves that further files can change
         self._unfinished_ns: set[int] = set()  # the starts of saves with open weights
 
     def __len__(self) -> int:
@@ -44,9 +44,9 @@ class SaveWindow:
 
     def set(self, writer: Writer, writes: Iterable[Write]) -> None:
         """Replaces the changes of a process."""
-        birth = _Birth(writer.born_ns, writer.parent)
+        self._writers[writer.id] = writer
         self._recorded[writer.id] = {
-            (write.writer, write.kind, write.key, write.began_ns): (write, birth)
+            (write.writer, write.kind, write.key, write.began_ns): write
             for write in writes
             if write.began_ns >= self._since_ns
         }
@@ -55,33 +55,57 @@ class SaveWindow:
         self._recorded = {key: changes for key, changes in self._recorded.items() if key in ids}
 
     def measure(self, deaths_ns: Sequence[int], group_of: GroupOf) -> list[SaveEvent]:
-        """Returns the saves without open weights. No save has files of jobs before and after a death."""
-        jobs, born_ns = defaultdict(list), {}
+        """Returns the saves that are not being written. No save has files of jobs before and after a death."""
         changes = {name: one for own in self._recorded.values() for name, one in own.items()}
         changes |= {name: one for name, one in self._of_saves.items() if name not in changes}
-        recent = [change for change in changes.values() if change[0].began_ns >= self._since_ns]
-        savers: dict[WriterId | None, _Birth] = {
-            write.writer: birth for write, birth in recent if write.is_data
+        self._writers = writers = {
+            one.writer: self._writers[one.writer] for one in changes.values()
         }
-        for write, birth in recent:
+        recent = [write for write in changes.values() if write.began_ns >= self._since_ns]
+        savers: dict[WriterId | None, Writer] = {
+            write.writer: writers[write.writer] for write in recent if write.is_data
+        }
+        lives = defaultdict(list)
+        for write in recent:
             # A trainer that has outlived one of its forks saves on with the next ones.
-            start_ns = savers.get(birth.parent, birth).at_ns
-            jobs[bisect.bisect_left(deaths_ns, start_ns)].append(write)
-            born_ns[write.writer] = birth.at_ns
-        bursts = [one for writes in jobs.values() for one in saves_of(writes, group_of)]
-        bursts = [part for one in bursts for part in _apart_from_best(one, group_of)]
-        bursts = sorted((one for one in bursts if one.large), key=lambda one: one.began_ns)
-        self._remember(changes, bursts)
-        self._unfinished_ns = {
-            min(write.began_ns for write in burst.files.values())
-            for burst in bursts
-            if any(one.is_open and not is_best_copy(one.key, group_of) for one in burst.large)
-        }
+            writer = writers[write.writer]
+            start_ns = savers.get(writer.parent, writer).born_ns
+            lives[bisect.bisect_left(deaths_ns, start_ns)].append(write)
+        measured: list[tuple[SaveEvent, Burst]] = []
+        for job in (job for life in lives.values() for job in by_job(life, writers, group_of)):
+            has_first = writers[job[0].writer].born_ns >= self._since_ns
+            bursts = saves_in(job, writers, group_of, has_first=has_first)
+            measured += zip(_events_of(bursts, job, writers, group_of), bursts, strict=True)
+        self._measured = sorted(measured, key=lambda pair: pair[0].began_ns)
+        self._remember(changes, [burst for _, burst in self._measured])
+        return self._finished(group_of)
+
+    def _finished(self, group_of: GroupOf) -> list[SaveEvent]:
+        saves: list[SaveEvent] = []
+        roles: frozenset[str] = frozenset()  # of the last save
+        self._unfinished_ns = set()
+        for save, burst in self._measured:
+            unclosed = [write.key for write in burst.large if write.is_open]
+            if unclosed and not save.is_broken:
+                if not all(is_best_copy(key, group_of) for key in unclosed):
+                    self._unfinished_ns.add(save.began_ns)
+            elif saves and roles.isdisjoint(burst.kind) and _are_simultaneous(saves[-1], save):
+                # Two processes write actor.pt and critic.pt.
+                saves[-1] = saves[-1].with_part(save)
+                roles |= burst.kind
+            elif any(write.is_data for write in burst.large):
+                saves.append(save)
+                roles = frozenset(burst.kind)
+        return saves
+
+    def untouched(self, paths: Collection[str]) -> list[SaveEvent]:
+        """Returns the last saves that have no file at or below *paths*."""
         return [
-            _event_of(burst, born_ns, group_of)
-            for burst in bursts
-            if not any(write.is_open for write in burst.large)
-            and any(write.is_data for write in burst.large)
+            save
+            for save, burst in self._measured
+            if not any(
+                one.rstrip("/") in paths for key in burst.files for one in directories_up(key)
+            )
         ]
 
     def _remember(self, changes: _Changes, bursts: list[Burst]) -> None:
@@ -92,13 +116,13 @@ class SaveWindow:
         if len(bursts) > len(last):
             self._since_ns = since_ns = last[0].began_ns
             recent = {
-                key: {name: one for name, one in recorded.items() if one[0].began_ns >= since_ns}
+                key: {name: one for name, one in recorded.items() if one.began_ns >= since_ns}
                 for key, recorded in self._recorded.items()
             }
             self._recorded = {key: recorded for key, recorded in recent.items() if recorded}
         self._of_saves = {
-            name: (write, birth)
-            for name, (write, birth) in changes.items()
+            name: write
+            for name, write in changes.items()
             if not write.is_open
             and any(save.began_ns <= write.began_ns <= save.ended_ns for save in last)
         }
@@ -110,39 +134,99 @@ class SaveWindow:
         for began_ns in self._unfinished_ns:
             # model.pt has looked like a whole save until optim.pt was opened.
             run.withdraw_save(began_ns)
-        at = run.save_at(self._last_ns)
-        if at is not None and run.saves[at].count == 1:
-            known = run.saves[at]
-            now = next((save for save in saves if save.began_ns == known.began_ns), None)
-            if now is not None and now.ended_ns < known.ended_ns:
-                # its last files have turned out to begin the next save
-                run.saves[at] = replace(known, ended_ns=now.ended_ns, size=now.size)
         for save in saves:
+            at = run.position(save.began_ns) - 1
+            if save.began_ns in self._last_ns and at >= 0 and (known := run.saves[at]).count == 1:
+                later_ns = (other.began_ns for other, _ in self._measured)
+                if any(save.ended_ns < began_ns <= known.ended_ns for began_ns in later_ns):
+                    # its last files have turned out to begin another save
+                    run.saves[at] = save.with_facts_of(known)
             run.add_save(save)
-            self._last_ns = save.began_ns
+        self._last_ns = [save.began_ns for save in saves[-2:]]
 
 
-def _apart_from_best(burst: Burst, group_of: GroupOf) -> list[Burst]:
-    """Splits off a best.pt that follows a save after other work, such as a validation."""
-    best = [write for write in burst.writes if is_best_copy(write.key, group_of)]
-    own = [write for write in burst.large if not is_best_copy(write.key, group_of)]
-    if not best or not own or best[0].began_ns <= max(one.ended_ns for one in own) + SECOND_NS:
-        return [burst]
-    rest = [write for write in burst.writes if not is_best_copy(write.key, group_of)]
-    return [Burst(rest, burst.large_roles), Burst(best, burst.large_roles)]
+def _are_simultaneous(first: SaveEvent, second: SaveEvent) -> bool:
+    is_alike = (first.is_broken, first.is_extra) == (second.is_broken, second.is_extra)
+    return is_alike and second.is_same(replace(first, ended_ns=first.ended_ns + MIN_PAUSE_NS))
 
 
-def _event_of(burst: Burst, born_ns: dict[WriterId, int], group_of: GroupOf) -> SaveEvent:
-    files = burst.files.values()
-    periods = union(((write.began_ns, write.ended_ns) for write in files), PAUSE_NS)
-    steps = (step_of(write.key, group_of) for write in burst.large)
-    return SaveEvent(
-        began_ns=periods[0][0],
-        ended_ns=periods[-1][1],
-        busy_ns=sum(ended_ns - began_ns for began_ns, ended_ns in periods),
-        size=sum(write.size for write in files),
-        files=len(files),
-        born_ns=min(born_ns[write.writer] for write in burst.large),
-        step=next((step for step in steps if step is not None), None),
-        is_extra=all(is_best_copy(write.key, group_of) for write in burst.large),
-    )
+def _events_of(
+    bursts: list[Burst], job: list[Write], writers: Writers, group_of: GroupOf
+) -> Iterator[SaveEvent]:
+    """Measures the saves of a job."""
+    by_checkpoint = defaultdict(list)
+    for write in under_final_names(job):
+        if write.kind not in (Kind.DELETE, Kind.MOVE):
+            by_checkpoint[_checkpoint_of(write.key, group_of)].append(write)
+    counts = Counter(role for burst in bursts for role in burst.kind)
+    before_ns = 0
+    for burst in bursts:
+        weights = [write for write in burst.large if not is_result(write.key)] or burst.large
+        if max(counts[write.role] for write in weights) >= KEPT_SAVES:
+            # An export may go into an old checkpoint.
+            weights = [write for write in weights if counts[write.role] > 1]
+        changes = {write for write in burst.writes if write.kind is Kind.DIRECTORY and write.source}
+        changes.update(burst.files.values())
+        for name in {_checkpoint_of(write.key, group_of) for write in weights} - {""}:
+            own = by_checkpoint[name]
+            changes.update(one for one in own if one.role not in burst.large_roles)
+        changes.update(_openers(by_checkpoint[""], weights, before_ns))
+        born_ns = min(writers[write.writer].born_ns for write in weights)
+        began_ns, ended_ns = _period_of(weights, changes, before_ns or born_ns)
+        files = burst.files | {
+            write.key: write
+            for write in changes
+            if write.kind is Kind.FILE and began_ns <= write.began_ns <= ended_ns
+        }
+        usual = [write for write in weights if not is_best_copy(write.key, group_of)]
+        steps = (step_of(write.key, group_of) for write in weights)
+        last = max(files.values(), key=lambda write: (write.ended_ns, write.began_ns))
+        yield SaveEvent(
+            began_ns,
+            ended_ns,
+            busy_ns=ended_ns - began_ns,
+            size=sum(write.size for write in files.values()),
+            files=len(files),
+            born_ns=born_ns,
+            step=next((step for step in steps if step is not None), None),
+            is_extra=not usual,
+            is_broken=any(one.is_open and writers[one.writer].has_died for one in usual),
+            is_open_ended=last in weights and not last.source,
+        )
+        before_ns = ended_ns if usual else before_ns
+
+
+def _openers(writes: list[Write], weights: list[Write], before_ns: int) -> Iterator[Write]:
+    """Yields the changes outside of known checkpoints that may begin a save: mkdir snap5/, or state.json."""
+    first = weights[0]
+    between = [write for write in writes if before_ns < write.began_ns < first.began_ns]
+    counts = Counter(write.role for write in between)
+    for write in between:
+        if write.kind is Kind.DIRECTORY:
+            is_new = write.source or "#" in role_of(write.key.split("/")[-2])
+            if is_new and first.key.startswith(write.key) and not jobs_in(write.key.split("/")[-2]):
+                yield write
+        elif counts[write.role] == 1 and not write.is_data and is_named_like_state(write.key):
+            yield write
+
+
+def _checkpoint_of(key: str, group_of: GroupOf) -> str:
+    return group.name if (group := group_of(key)) else ""
+
+
+def _period_of(weights: list[Write], changes: Iterable[Write], before_ns: int) -> Period:
+    """Returns the time of a save. Its job has trained since *before_ns*."""
+    first_ns = began_ns = min(write.began_ns for write in weights)
+    ended_ns = max(write.ended_ns for write in weights)
+    for change in sorted(changes, key=lambda write: write.began_ns):
+        if change.began_ns < first_ns:
+            # The job makes step_5/, and then gathers its weights. But epoch_5/ may be made before that epoch.
+            wait_ns = 0 if is_result(change.key) else change.began_ns - before_ns
+            if first_ns - change.began_ns <= max(MIN_PAUSE_NS, wait_ns):
+                began_ns = min(began_ns, change.began_ns)
+        else:
+            # meta.json ends a save, but eval.json follows other work.
+            wait_ns = SECOND_NS if is_result(change.key) else SETTLE_NS
+            if (change.began_ns if change.is_data else change.ended_ns) - ended_ns <= wait_ns:
+                ended_ns = max(ended_ns, change.ended_ns)
+    return began_ns, max(began_ns, ended_ns)

@@ -14,10 +14,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from fs.checkpoints.jobs import HELPER_NS
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, WriterId, role_in_job
+from fs.history.broken import BrokenSaves
 from fs.history.events import (
     MAX_PARTNERS,
     FailureEvent,
@@ -27,13 +29,15 @@ from fs.history.events import (
     RunHistory,
     RunId,
 )
-from fs.history.measuring import PAUSE_NS, SaveWindow
+from fs.history.measuring import SaveWindow
 from fs.history.places import by_home, directories_up, home_of, step_of
 from fs.keeper.book import SeriesBook
 from fs.threads import in_slices, run_in_thread
 
 THREAD_WRITES = 200
-HELPER_NS = 10 * SECOND_NS  # a process that works for longer before it saves is a job
+SWEEP_NS = (
+    10 * SECOND_NS
+)  # a process that turns to another directory after this long has left the first
 IDLE_NS = 600 * SECOND_NS  # then a window is dropped; the record of writers can fill it again
 _CTRL_C = signal.SIGINT, (128 + signal.SIGINT) << 8
 _TERMINATED = signal.SIGTERM, (128 + signal.SIGTERM) << 8
@@ -64,6 +68,8 @@ class Observer:
         self.history = history
         self.examined = 0  # changes, in the last update
         self._book = book
+        self._nodes: dict[int, str] = {}  # by arena
+        self._broken = BrokenSaves(book)
         self._started_ns = started_ns
         self._members: dict[WriterId, _Member] = {}
         self._running: set[WriterId] = set()
@@ -74,12 +80,18 @@ class Observer:
         return {arena for arena, _ in self._running} | self._book.writers.arenas()
 
     async def update(
-        self, now_ns: int, departures: Mapping[int, Departure], active_since_ns: int
+        self,
+        now_ns: int,
+        departures: Mapping[int, Departure],
+        active_since_ns: int,
+        nodes: Mapping[int, str],
     ) -> set[RunId]:
         """Adds the new events, and returns their runs.
 
         *active_since_ns*: a process without a later change may have been dead for long.
+        *nodes*: the live ones, by arena.
         """
+        self._nodes = {one: nodes.get(one) or self._nodes.get(one, "") for one in self.arenas()}
         self.examined = 0
         recorded = dict.fromkeys(self._book.writers.ids())
         news = []
@@ -94,6 +106,9 @@ class Observer:
         async for writer, _ in in_slices(sorted(news, key=lambda pair: pair[0].born_ns)):
             changed |= self._note_loads(self._members[writer.id])
         changed |= self._note_dead_nodes(departures, now_ns)
+        changed |= self._broken.mark(
+            self.history, {key: one for key, (one, _) in self._windows.items()}
+        )
         if news:
             changed |= await self._note_helpers()
         changed |= await self._note_running(now_ns, active_since_ns)
@@ -112,7 +127,11 @@ class Observer:
         """Returns False for small files, and for those of a data set: shard-0001.tar."""
         if not write.is_data:
             return False
-        if has_weights_suffix(write.key) or self._book.group_of(write.key):
+        if (
+            has_weights_suffix(write.key)
+            or is_named_like_state(write.key)
+            or self._book.group_of(write.key)
+        ):
             return True
         place = self._book.locate(write.key)  # None for a temporary name
         return place is None or place.series in self._book.series
@@ -137,12 +156,12 @@ class Observer:
                 # the job is older than the history, and the record has only its last saves
                 run.since_ns = began_ns
             # a sweep trains its runs one after the other
-            start_ns = max([writer.born_ns, *(ns for ns in ends_ns if ns < began_ns - PAUSE_NS)])
+            start_ns = max([writer.born_ns, *(ns for ns in ends_ns if ns < began_ns - SWEEP_NS)])
             start_ns = known.runs.get(run.id, start_ns) if known else start_ns
             run.add_alive((start_ns, ended_ns))
             run.add_partners(partners[-MAX_PARTNERS:])
             self._windows.setdefault(run.id, (SaveWindow(), now_ns))
-            if ended_ns >= max(ends_ns) - PAUSE_NS:
+            if ended_ns >= min(max(ends_ns) - SWEEP_NS, max(periods.values())[0]):
                 runs[run.id] = start_ns
         if known is not None and not periods:
             runs = known.runs  # other files have pushed its weights out of the record
@@ -177,13 +196,24 @@ class Observer:
         writer, changed = member.writer, set()
         for run, load in self._loads_of(writer):
             if not member.runs:
-                if not _is_failed_restart(writer, run):
+                if not (_is_failed_restart(writer, run) or self._has_died_in_save(writer)):
                     continue
                 run.add_alive((writer.born_ns, writer.ended_ns))
-                run.add_failure(_failure_of(writer, writer.ended_ns))
+                run.add_failure(_failure_of(writer, writer.ended_ns, self._node_of(writer)))
             run.add_load(load)
             changed.add(run.id)
         return changed
+
+    def _has_died_in_save(self, writer: Writer) -> bool:
+        """Returns whether a process has loaded step_4/, has made step_5/, and has died before its weights."""
+        group_of = self._book.group_of
+        loaded = list(filter(None, (group_of(read.key) for read in writer.reads)))
+        made = (group_of(write.key) for write in writer.writes if write.kind is Kind.DIRECTORY)
+        return writer.status > 0 and any(
+            new.series == old.series and new.numbers > old.numbers
+            for new in filter(None, made)
+            for old in loaded
+        )
 
     def _loads_of(self, writer: Writer) -> Iterator[tuple[RunHistory, LoadEvent]]:
         """Yields each load with the run that it reads. The job may save elsewhere: version_1/ after version_0/."""
@@ -202,10 +232,13 @@ class Observer:
                 if run and (is_home or run.save_at(read.mtime_ns) is not None):
                     saved_ns = max(0, min(read.mtime_ns, read.ended_ns))  # users can set an mtime
                     step = step_of(read.key, group_of)
-                    yield run, LoadEvent(writer.born_ns, read.ended_ns, saved_ns, step)
+                    yield run, LoadEvent(writer.born_ns, read.ended_ns, saved_ns, step, read.source)
                     break
 
     # the life of jobs
+
+    def _node_of(self, writer: Writer) -> str:
+        return self._nodes.get(writer.id[0], "")
 
     async def _note_ends(
         self, departures: Mapping[int, Departure], recorded: Mapping[WriterId, None]
@@ -238,18 +271,22 @@ class Observer:
         if writer.status == NODE_LOST:
             # also a process that has outlived `ckptfs umount`, but then its run was not running
             if run.is_running and member.active_ns >= run.alive[-1][0]:
-                run.add_failure(FailureEvent(run.seen_ns, *times_ns, MOUNT_LOST, is_exact=False))
+                run.add_failure(
+                    FailureEvent(run.seen_ns, *times_ns, MOUNT_LOST, is_exact=False, node=run.node)
+                )
         elif writer.ended_ns:
             run.add_alive((start_ns, writer.ended_ns))
             if writer.has_died or (writer.is_status_unknown and self._is_job(member, run)):
-                run.add_failure(_failure_of(writer, member.active_ns))
+                run.add_failure(_failure_of(writer, member.active_ns, self._node_of(writer)))
         elif departure is not None and departure.dead_node:
             seen_ns = next((end for _, end in run.alive if end >= member.active_ns), 0)
             is_exact = self._started_ns <= seen_ns
             at_ns = max(member.active_ns, departure.at_ns if is_exact else seen_ns)
             run.add_alive((start_ns, at_ns))
             cause = f"node {departure.dead_node} died"
-            run.add_failure(FailureEvent(at_ns, *times_ns, cause, True, is_exact))
+            run.add_failure(
+                FailureEvent(at_ns, *times_ns, cause, True, is_exact, node=departure.dead_node)
+            )
 
     def _note_dead_nodes(self, departures: Mapping[int, Departure], now_ns: int) -> set[RunId]:
         """Names the node that may have caused a recent failure. Often only rank 0 saves, on another node."""
@@ -305,14 +342,18 @@ class Observer:
 
     async def _note_running(self, now_ns: int, active_since_ns: int) -> set[RunId]:
         running, alive, runs = set(), set(), self.history.runs
+        nodes = defaultdict(set)
         async for writer_id in in_slices(self._running):
             member = self._members[writer_id]
             for run_id, start_ns in member.runs.items():
+                nodes[run_id].add(self._node_of(member.writer))
                 if run_id in runs and run_id not in alive and self._is_job(member, runs[run_id]):
                     running.add(run_id)
                     if member.active_ns >= active_since_ns:
                         alive.add(run_id)
                         runs[run_id].add_alive((start_ns, now_ns))
+        for run_id in running:
+            runs[run_id].node = min(nodes[run_id]) if len(nodes[run_id]) == 1 else ""
         changed = {run.id for run in runs.values() if run.is_running != (run.id in running)}
         for run_id in changed:
             runs[run_id].is_running = run_id in running
@@ -331,7 +372,7 @@ class Observer:
         return bool(orphans)
 
 
-def _failure_of(writer: Writer, active_ns: int) -> FailureEvent:
+def _failure_of(writer: Writer, active_ns: int, node: str) -> FailureEvent:
     return FailureEvent(
         writer.ended_ns,
         active_ns,
@@ -340,6 +381,7 @@ def _failure_of(writer: Writer, active_ns: int) -> FailureEvent:
         is_cancelled=writer.status in _CTRL_C,
         is_terminated=writer.status in _TERMINATED,
         is_doubtful=writer.is_status_unknown,
+        node=node,
     )
 
 
@@ -363,5 +405,7 @@ def _note_lost_mount(run: RunHistory) -> None:
     if run.saves:
         last = run.saves[-1]
         run.add_failure(
-            FailureEvent(run.seen_ns, last.ended_ns, last.born_ns, MOUNT_LOST, is_exact=False)
+            FailureEvent(
+                run.seen_ns, last.ended_ns, last.born_ns, MOUNT_LOST, is_exact=False, node=run.node
+            )
         )

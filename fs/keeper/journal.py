@@ -27,6 +27,7 @@ from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Ending, may_hold_weights, replace
 from fs.checkpoints.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
 from fs.metadata.database import Index
+from fs.types import Source
 
 NOTE = "writer:"
 MOUNTED = "mounted"  # the name of a row that only a killed mount leaves behind
@@ -157,7 +158,23 @@ class Journal:
             return
         others = set(process.writer.loaded) - {key}
         reads = [read for read in process.writer.reads if read.key in others]
-        reads.append(FileRead(key, mtime_ns, self.now_ns()))
+        role = role_in_job(key)
+        sources = (read.source for read in process.writer.reads if role_in_job(read.key) == role)
+        reads.append(FileRead(key, mtime_ns, self.now_ns(), max(sources, default=Source.UNKNOWN)))
+        self._set_reads(process, reads)
+
+    def note_source(self, number: int, key: str, source: Source) -> None:
+        """Notes where the weights of a `note_read` have come from."""
+        process, role = self._processes.get(number), role_in_job(key)
+        if process is None or any(write.is_data for write in process.writes.values()):
+            return
+        reads = list(process.writer.reads)
+        for at, read in enumerate(reads):
+            if read.source < source and role_in_job(read.key) == role:
+                reads[at] = replace(read, source=source)
+                self._set_reads(process, reads)
+
+    def _set_reads(self, process: _Process, reads: list[FileRead]) -> None:
         process.writer = replace(process.writer, reads=tuple(reads))
         if process.is_shared:
             self._write_row(process, 0, process.writer)

@@ -21,7 +21,7 @@ from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.posix.vfs import Vfs
-from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op
+from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op, Source
 
 Place = tuple[int, bytes]
 RECENT_ENTRIES = 16
@@ -41,7 +41,7 @@ class OpenEntries:
         self._edits: dict[int, dict[int, Write]] = {}  # by file and writer
         self._filling: set[int] = set()  # closed with holes, and perhaps still mapped
         self._sparse: deque[tuple[int, str]] = deque(maxlen=SPARSE_ROLES)  # by writer
-        self._reads: deque[tuple[int, int, str, int]] = deque(maxlen=TIMED_READS)
+        self._reads: deque[tuple[Attr, int, str]] = deque(maxlen=TIMED_READS)
 
     def take_over(self) -> None:
         """Finds the entries of the files that were opened under an earlier worker."""
@@ -65,6 +65,9 @@ class OpenEntries:
         if self.writer_of(node) == write.writer[1] and self.reopen(node, write.writer[1]):
             return  # it truncates the file that it has just opened
         self._end(node, is_by_death=False)
+        for attr, writer, key in self._reads:  # a mapping keeps a loaded file open
+            if writer == write.writer[1]:
+                self.journal.note_source(writer, key, self._source_of(attr))
         self._entries[node] = self.journal.add(write)
 
     def reopen(self, node: int, writer: int) -> bool:
@@ -77,17 +80,27 @@ class OpenEntries:
                 return True
         return False
 
-    def begin_read(self, node: int, writer: int, key: str, mtime_ns: int) -> None:
-        """Notes that a process opens weights for reading."""
+    def begin_read(self, attr: Attr, writer: int, key: str) -> None:
+        """Notes that a process opens weights for reading. *attr*: as before the open."""
         self.journal.note_load(writer, key)
-        self.journal.note_read(writer, key, mtime_ns)
-        self._reads.append((node, writer, key, mtime_ns))
+        self.journal.note_read(writer, key, attr.mtime_ns)
+        self.journal.note_source(writer, key, self._source_of(attr))
+        self._reads.append((attr, writer, key))
 
     def end_read(self, node: int) -> None:
         """Notes that the last reader has closed a file. The kernel does not say who releases one."""
-        for read in [read for read in self._reads if read[0] == node]:
-            self._reads.remove(read)
-            self.journal.note_read(*read[1:])
+        for attr, writer, key in [read for read in self._reads if read[0].ino == node]:
+            self._reads.remove((attr, writer, key))
+            self.journal.note_read(writer, key, attr.mtime_ns)
+            self.journal.note_source(writer, key, self._source_of(attr))
+
+    def _source_of(self, attr: Attr) -> Source:
+        arena = self._open_files.arena
+        if not attr.cached:  # a single mount has no other node
+            return arena.sources.of(attr.ino, attr.version) if self.journal.arena else Source.STORE
+        if arena.is_on_disk(attr.ino):
+            return Source.DISK if arena.overflow is None else Source.STORE
+        return Source.RAM
 
     def begin_edit(self, node: int, edit: Write) -> None:
         """Notes that a process opens a file in which it may fill a slice."""
@@ -312,7 +325,7 @@ class RecordingVfs:
         if not fh & FH_WRITABLE:
             if may_hold_weights(key, old.size) and not is_log(key):
                 for name in self._paths.current_keys(ino) if old.nlink > 1 else [key]:
-                    self._entries.begin_read(ino, self._writer_of(op), name, old.mtime_ns)
+                    self._entries.begin_read(old, self._writer_of(op), name)
             return fh
         may_continue = not (old.size and flags & os.O_TRUNC)
         is_continued = may_continue and self._entries.reopen(ino, self._writer_of(op))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import socket
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -171,7 +172,9 @@ class Historian:
             self._keeper.site.writers()  # reads the newest rows of the journal
         elif (now_ns - self._started_ns) / 1e9 < DOUBT_LEASES * self._core.settings.lease_s:
             active_since_ns = self._started_ns
-        changed = await term.observer.update(now_ns, term.departures, active_since_ns)
+        changed = await term.observer.update(
+            now_ns, term.departures, active_since_ns, self._nodes()
+        )
         term.safe_times.look(self._now_ns())
         directories = term.safe_times.record(history, now_ns - int(WRITE_S * 1e9))
         directories.update(directory for directory, _ in changed)
@@ -185,6 +188,11 @@ class Historian:
                 if run.directory in directories:
                     self._note_readers(run)
                     recent[run.directory] = archive.recent_events(run, term.written_ns)
+
+    def _nodes(self) -> dict[int, str]:
+        if self._cluster is None:
+            return {self._core.own_files.arena: socket.gethostname()}
+        return self._cluster.names.membership.arenas
 
     def _note_readers(self, run: RunHistory) -> None:
         """A private run stays so after its deletion, also if another user takes its name."""

@@ -31,6 +31,7 @@ class HistoryAnswer(Answer):
     usage: list[Usage] = msgspec.field(default_factory=list)
     remarks: list[str] = msgspec.field(default_factory=list)
     is_from_store: bool = False  # a job that runs in it may have died since
+    dropped_ns: int = 0  # the history has forgotten runs that were active until then
 
 
 class HistoryRequest(PathRequest[HistoryAnswer], tag="history"):

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import os
 import stat
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -61,15 +62,22 @@ def _is_store(directory: Path) -> bool:
     return False
 
 
-def stores_below(path: str) -> tuple[list[Path], bool]:
-    """Returns the stores up to MAX_DEPTH levels below a directory, and whether the search was complete."""
+def stores_below(
+    path: str, on_skip: Callable[[Path], None] = lambda directory: None
+) -> tuple[list[Path], bool]:
+    """Returns the stores up to MAX_DEPTH levels below a directory, and whether the search was complete.
+
+    *on_skip* gets each directory that is too deep or unreadable.
+    """
     real, mountpoints = Path(os.path.realpath(path)), _mountpoints()
     waiting = [] if not path or _is_mounted(real) else [(real, 0)]
     stores, left, is_complete = [], MAX_ENTRIES, True
     for directory, depth in itertools.islice(waiting, MAX_DIRECTORIES):
         if depth and _is_store(directory):
             stores.append(directory)
-        elif depth < MAX_DEPTH:
+        elif depth == MAX_DEPTH or not os.access(directory, os.R_OK | os.X_OK):
+            on_skip(directory)
+        else:
             with contextlib.suppress(OSError), os.scandir(directory) as listing:
                 # a data set leaves room for the rest
                 entries = list(itertools.islice(listing, left // 4))

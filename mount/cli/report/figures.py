@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from fs.history.costs import RunCosts, costs_of
+from fs.history.events import MAX_RUNS
 from fs.history.joining import join_runs
-from mount.cli.output import age_text
+from mount.cli.output import age_text, count_text
 from mount.protocol.history import HistoryAnswer, Usage
 from mount.system.run_dir import user_name
 
@@ -60,6 +61,13 @@ def make_report(
         by_run[path_of(wholes.get(usage.directory, usage.directory))].append(usage)
         by_user[user_name(usage.uid)].append(usage)
     remarks = list(answer.remarks)
+    if earlier := sum(0 < run.seen_ns < since_ns for run in joined):
+        remarks.append(f"--since leaves out {count_text(earlier, 'run')} that ended earlier")
+    if answer.dropped_ns > since_ns:
+        remarks.append(
+            f"runs may be left out: the history holds {MAX_RUNS} directories, "
+            f"and has forgotten others that were in use until {age_text(answer.dropped_ns)} ago"
+        )
     if answer.is_from_store and (running := [run for run in joined if run.is_running]):
         remarks.append(
             f"the store last heard of a running job {age_text(running[0].seen_ns)} ago; "

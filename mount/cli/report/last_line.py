@@ -7,7 +7,8 @@ import shlex
 from fs.errors import CkptfsError
 from fs.history.costs import costs_of
 from fs.history.joining import join_runs
-from mount.cli.calls import ask_worker
+from mount.cli.calls import ask_worker, path_of
+from mount.cli.output import count_text
 from mount.cli.report import words
 from mount.config.settings import Settings
 from mount.protocol.history import HistoryRequest
@@ -27,10 +28,21 @@ def last_line(mount: RunDir, settings: Settings, began_ns: int) -> str:
     runs = [run for run in join_runs(answer.runs) if run.seen_ns >= began_ns]
     if not runs:
         return ""
-    costs = costs_of(max(runs, key=lambda run: run.count_saves(began_ns)))
-    line = f"so far, {words.saves_text(costs)}; {words.failures_text(costs)}"
+    run = max(runs, key=lambda run: run.count_saves(began_ns))
+    costs = costs_of(run)
+    line = f"so far, {words.saves_text(costs)}"
+    if costs.saves.left_out:
+        line += f"; {words.left_out_text(costs)}"
+    line += f"; {words.failures_text(costs)}"
+    if costs.failures and (node := costs.failures[-1].node):
+        line += f" ({'the last ' * (len(costs.failures) > 1)}on node {node})"
+    if costs.resumes and costs.resumes[-1].at_ns >= began_ns:
+        line += f"; this job {words.resume_text(costs.resumes[-1])}"
     if costs.advice is not None and (costs.advice.gain or 0) >= words.SMALL_GAIN:
         line += f"; at this rate, save about every {words.seconds_text(costs.advice.interval_s)}"
+    if len(runs) > 1:
+        others = count_text(len(runs) - 1, "other run")
+        line += f"; this is about {path_of(run.directory) or '.'}, and leaves out {others}"
     if directory := settings.store_directory:
         line += f" (see `ckptfs report {shlex.quote(str(directory))}`)"
     elif settings.durable:

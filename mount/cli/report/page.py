@@ -122,10 +122,20 @@ def _run_section(run: ReportedRun) -> Element:
     advice, *reasons = words.advice_sentences(costs)
     saves = _table("table.figures", ("a save", "median", "maximum"), words.save_rows(costs))
     rows = [
-        (words.time_text(one.at_ns), one.cause, words.loss_text(one), words.reload_text(one))
+        (
+            words.time_text(one.at_ns),
+            words.cause_text(one),
+            words.loss_text(one),
+            words.reload_text(one),
+        )
         for one in costs.failures
     ]
-    failures = _table("table", ("failure", "cause", "lost", "restart"), rows)
+    rows += [
+        (words.time_text(one.at_ns), "none", "-", words.resume_text(one))
+        for one in words.other_resumes(costs)
+    ]
+    failures = _table("table", ("time", "failure", "lost", "restart"), sorted(rows))
+    note = f"{words.left_out_text(costs)}. " * bool(costs.saves.left_out) + words.BACKGROUND
     legend = (_tag("span", _tag(f"i.{kind}"), label) for kind, label in LEGEND.items())
     return _tag(
         "section",
@@ -137,7 +147,7 @@ def _run_section(run: ReportedRun) -> Element:
         _tag("p.advice", _tag("b", advice), " ".join(["", *reasons]).replace("`", "")),
         _tag(
             "div.pair",
-            _tag("div", saves, _tag("p.dim", words.BACKGROUND)),
+            _tag("div", saves, _tag("p.dim", note)),
             _tag("div.wide", *([failures] if rows else [])),
         ),
     )
@@ -174,7 +184,7 @@ def _bars(costs: RunCosts) -> Iterator[tuple[str, int, int, str]]:
     for save in costs.events:
         yield "save.sum" if save.count > 1 else "save", save.began_ns, save.ended_ns, _about(save)
     for failure in costs.failures:
-        yield "failure", failure.at_ns, failure.at_ns, failure.cause
+        yield "failure", failure.at_ns, failure.at_ns, words.cause_text(failure)
 
 
 def _about(save: SaveEvent) -> str:

@@ -66,6 +66,8 @@ def _run_lines(run: ReportedRun) -> Iterator[str]:
     yield from _paragraph(
         f"{words.saves_text(costs)}, and wrote {size_text(costs.saves.total_bytes)}."
     )
+    if costs.saves.left_out:
+        yield from _paragraph(f"{words.left_out_text(costs)}.")
     if costs.saves.count:
         yield from _table(("", "median", "maximum"), words.save_rows(costs))
         yield from _paragraph(words.BACKGROUND)
@@ -77,8 +79,14 @@ def _run_lines(run: ReportedRun) -> Iterator[str]:
     if len(costs.failures) > LISTED_FAILURES:
         yield f"  These are the last {LISTED_FAILURES}; --json and --html have all."
     for failure in costs.failures[-LISTED_FAILURES:]:
-        yield from _paragraph(f"{words.time_text(failure.at_ns)}  {failure.cause}")
+        yield from _paragraph(f"{words.time_text(failure.at_ns)}  {words.cause_text(failure)}")
         yield from _paragraph(f"lost {words.loss_text(failure)}; {words.reload_text(failure)}", 4)
+    if resumes := words.other_resumes(costs):
+        yield from ("", "Resumes without a failure")
+        if len(resumes) > LISTED_FAILURES:
+            yield f"  These are the last {LISTED_FAILURES}; --json and --html have all."
+        for resume in resumes[-LISTED_FAILURES:]:
+            yield f"  {words.time_text(resume.at_ns)}  {words.resume_text(resume)}"
     yield from ("", "Advice")
     for sentence in words.advice_sentences(costs):
         yield from _paragraph(sentence)

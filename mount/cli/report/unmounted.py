@@ -13,7 +13,8 @@ from fs.history.places import account_of, runs_at
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
-from mount.cli.plain.places import NOT_ALL, stores_below
+from mount.cli.output import count_text
+from mount.cli.plain.places import MAX_DEPTH, NOT_ALL, stores_below
 from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
 
 
@@ -34,8 +35,14 @@ def _require_readable(store: Path) -> None:
 
 def describe_parent(path: Path) -> HistoryAnswer | None:
     """Returns the runs of the stores below a directory, by their keys in it; None if there is no store."""
-    stores, is_complete = stores_below(str(path))
+    skipped: list[Path] = []
+    stores, is_complete = stores_below(str(path), skipped.append)
     answer = HistoryAnswer(remarks=[] if is_complete else [NOT_ALL], is_from_store=True)
+    if skipped:
+        answer.remarks.append(
+            f"any runs below {count_text(len(skipped), 'folder')} such as {min(skipped)} are left out: "
+            f"the search covers {MAX_DEPTH} levels that you may list; name a directory further down"
+        )
     deadline_s = time.monotonic() + COUNT_S
     for store in stores:
         try:
@@ -52,6 +59,7 @@ def describe_parent(path: Path) -> HistoryAnswer | None:
         for usage in part.usage:
             usage.directory = prefix + usage.directory
         answer.runs += part.runs
+        answer.dropped_ns = max(answer.dropped_ns, part.dropped_ns)
         answer.usage += part.usage
         answer.remarks += [remark for remark in part.remarks if remark not in answer.remarks]
     return answer if stores else None
@@ -67,10 +75,13 @@ def describe_store(store: Path, path: Path, count_s: float = COUNT_S) -> History
     _require_readable(store)
     top, stored = key_of(path), read_history(DirectoryStore(str(store)))
     answer = HistoryAnswer(runs_at(list(stored.runs.values()), top), is_from_store=True)
+    answer.dropped_ns = max((run.dropped_ns for run in stored.runs.values()), default=0)
     runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + count_s
     rows: dict[tuple[str, int], Usage] = {}
     counted: set[tuple[int, int]] = set()
     for directory, below, names in os.walk(path):
+        if HIDDEN in below and Path(directory) != store:
+            answer.remarks.append(f"the runs of the store {directory} are left out; name it")
         below[:] = [name for name in below if name != HIDDEN]
         account = account_of(key_of(Path(directory)), top, runs)
         for name in names:

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import time
 
-from fs.history.costs import FailureCosts, RunCosts
-from fs.history.interval import MIN_FAILURES
+from fs.history.costs import FailureCosts, Resume, RunCosts
+from fs.history.interval import MIN_FAILURES, MIN_MTBF_S
 from mount.cli.output import count_text, duration_text, size_text
 from mount.cli.report.figures import CostReport, ReportedRun, SpaceRow
 
 BACKGROUND = (
-    "A save lasts from its first open to its last close. "
+    "A save lasts from its first change to its last, with its pauses. "
     "A background save may not stall training, and then costs less."
 )
 UNKNOWN = "an unknown amount"
+SOURCES = {
+    "ram": "its own RAM",
+    "disk": "its local disk",
+    "node": "another node",
+    "store": "the store",
+}
 SMALL_GAIN = 0.001
 ROUGH_FAILURES = 10  # the rate of fewer can be wrong by half
 
@@ -55,6 +61,35 @@ def saves_text(costs: RunCosts) -> str:
         f"{count_text(saves.count, 'save')} took {seconds_text(saves.total_s)}, "
         f"{share_text(saves.share)} of the run's time"
     )
+
+
+def left_out_text(costs: RunCosts) -> str:
+    return f"{count_text(costs.saves.left_out, 'save', 'is')} not counted (undone, or perhaps incomplete)"
+
+
+def cause_text(failure: FailureCosts) -> str:
+    if failure.node is None or f"node {failure.node} died" in failure.cause:
+        return failure.cause
+    return f"on node {failure.node}, {failure.cause}"
+
+
+def _loaded_text(step: int | None, source: str | None) -> str:
+    save = "a save" if step is None else f"step {step}"
+    return f"loaded {save} from {SOURCES[source]}" if source else f"loaded {save}"
+
+
+def resume_text(resume: Resume) -> str:
+    return _loaded_text(resume.step, resume.source)
+
+
+def other_resumes(costs: RunCosts) -> list[Resume]:
+    """Returns the resumes that have followed no failure, as in a chain of jobs."""
+    shown = [
+        next((one for one in costs.resumes if one.at_ns >= failure.at_ns), None)
+        for failure in costs.failures
+        if failure.reload_s is not None
+    ]
+    return [resume for resume in costs.resumes if resume not in shown]
 
 
 def failures_text(costs: RunCosts) -> str:
@@ -108,9 +143,9 @@ def loss_text(failure: FailureCosts) -> str:
 def reload_text(failure: FailureCosts) -> str:
     if failure.reload_s is None:
         return "no load is recorded since"
-    save = "a save" if failure.resumed_step is None else f"step {failure.resumed_step}"
+    loaded = _loaded_text(failure.resumed_step, failure.resumed_from)
     bound = "after" if failure.is_exact else "after at least" if failure.is_late else "within"
-    return f"loaded {save} {bound} {seconds_text(failure.reload_s)}"
+    return f"{loaded} {bound} {seconds_text(failure.reload_s)}"
 
 
 def advice_sentences(costs: RunCosts) -> list[str]:
@@ -120,19 +155,27 @@ def advice_sentences(costs: RunCosts) -> list[str]:
         return ["No save was measured yet."]
     if advice is None:
         return [
-            f"Too few failures for a rate: {counted} counted, {MIN_FAILURES} needed.",
+            f"Too few failures for a rate: {counted} counted, {MIN_FAILURES} needed."
+            if counted < MIN_FAILURES
+            else f"Failures less than {MIN_MTBF_S / 60:.0f} minutes apart give no rate: they look like tests or a bug.",
             "Give this job's mean time between failures, such as `--mtbf 8h`.",
             "It is about that of one node, divided by the nodes of the job.",
         ]
     steps = f" ({count_text(advice.interval_steps, 'step')})" if advice.interval_steps else ""
     sentences = [f"Save after every {seconds_text(advice.interval_s)} of training{steps}."]
-    if advice.limited_by:
+    if advice.limited_by == "minimum":
+        sentences.append(
+            "No advice is shorter, because a save also takes time that ckptfs cannot see."
+        )
+    elif advice.limited_by:
         sentences.append(f"A save needs that long until it is {advice.limited_by}.")
     elif not (costs.saves.replicated_s or costs.saves.durable_s):
         sentences.append("No copy of a save was timed yet; wait at least as long as one takes.")
     then = f"Saves and the expected losses would take {share_text(advice.waste)} of the time"
     if advice.gain is None or advice.waste_today is None:
         sentences.append(f"{then}.")
+    elif advice.waste_today < advice.waste - SMALL_GAIN:
+        sentences.append(f"{then}; without that time, today's interval is better.")
     elif advice.gain < SMALL_GAIN:
         sentences.append(f"{then}; today's interval is about as good.")
     else:

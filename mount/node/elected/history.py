@@ -24,6 +24,7 @@ from mount.protocol.permissions import HIDDEN, caller, visible
 
 ELECTION_S = 5.0
 NO_HISTORY = "this mount records no saves; mount with --durable, or in a cluster"
+NOT_YOURS = "runs of other users are left out, because you may not list their directories"
 
 
 async def do_history(node: Node, request: HistoryRequest, job: Job) -> HistoryAnswer:
@@ -57,7 +58,11 @@ async def describe_runs(node: Node, request: HistoryRequest, job: Job) -> Histor
         answer.remarks.append(NO_HISTORY)
     if runs is None:
         return None
-    runs = [run for run in runs_at(runs, top) if await _may_see(node, run)]
+    answer.dropped_ns = max((run.dropped_ns for run in runs), default=0)
+    asked = runs_at(runs, top)
+    runs = [run for run in asked if await _may_see(node, run)]
+    if len(runs) < len(asked):
+        answer.remarks.append(NOT_YOURS)
     shown = {run.directory for run in runs}
     answer.runs = [replace(run, partners=sorted(shown.intersection(run.partners))) for run in runs]
     try:

@@ -31,6 +31,7 @@ LIMITS = dict.fromkeys(
     (
         "fs.cache.file_sizes.SHAPES_KEPT",
         "fs.cache.open_files.USED_KEPT",
+        "fs.cache.sources.FILES_KEPT",
         "fs.history.events.MAX_RUNS",
         "fs.history.events.MAX_RUN_EVENTS",
         "fs.history.safe_times.MAX_WAITING",

@@ -243,6 +243,7 @@ def test_users_see_only_the_runs_that_they_may_list():
     owner, other = run(story, has_store=True)
     assert {one.directory for one in owner.runs} == {"open/", "closed/", "gone/"}
     assert {one.directory for one in (*other.runs, *other.usage)} == {"open/"}
+    assert not owner.remarks and "left out" in other.remarks[0]
     spaces = {one.uid: (one.memory_bytes / SIZE, one.store_bytes / SIZE) for one in other.usage}
     assert spaces == {0: (2, 1), 1003: (4, 2)}
 

@@ -1,6 +1,7 @@
 """The figures of `ckptfs report` lie between the times that a real job reads from its own clock."""
 
 import json
+import socket
 import sys
 import time
 import uuid
@@ -48,6 +49,7 @@ def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
     assert (first.succeeds(), second.succeeds()) == ("idle\n", "")
     assert "4 saves took" in first.last_line
     assert "1 failure lost" in first.last_line
+    assert "this job loaded step 20 from the store" in first.last_line
     assert f"`ckptfs report {site.store}`" in first.last_line
 
     assert main.run(main.cli, ["report", str(site.store), "--json"]) == 0
@@ -66,6 +68,7 @@ def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
     assert saves[-1][2] - TICK_S <= died_s - failure["lost_s"] <= saves[-1][3]
     assert load[2] - TICK_S <= died_s + failure["reload_s"] <= third[1]
     assert (failure["resumed_step"], run["advice"]) == (20, None)
+    assert (failure["node"], failure["resumed_from"]) == (socket.gethostname(), "store")
 
 
 FORKING = """

@@ -1,5 +1,6 @@
 """The costs of a history, its limits, and the advice."""
 
+import base64
 import copy
 import random
 
@@ -18,6 +19,11 @@ from fs.history.places import step_of
 from tests.fs.history.lib import LOST_S, RELOAD_S, REPLICATE_S, SAVE_S, TRAIN_S, history_of, ns
 
 JOBS = st.lists(st.integers(2, 40), min_size=1, max_size=8)
+WRITTEN_BY_0_5_0 = """
+AXgBm9i1MiWzKDW5JL+ocklRaZ7+4tLMFIalxYllqcWTZ5+XuB6rbuMfwABiaE6INmE4z8DAwBTC/YThnAOQxQEUj25R/szAcJYdxI416Kl7wMDAeAik
+M+7Miu0tIJ1x5/4czsCtk08ApObqj+ciMJ2JnVWbZoB0Jnaf21eDRWf8s6QwD4azohIgNZNOPdIA6VyRlpiZU1qUWjxxFlA4fkHHxwlItsMcujovPyVV
+IVEhJTM15fDhQ4cOLViak5+YUjxxCkgT2FxkBsTtZ/kElibmZJalTpoElIT4GG4HSAiuEeLiFQWJRSV5qUXFE1ZlFscDgzUvMy/90IrizLzk1Pi8Yobl
+RamJKUBpFQATMKT6"""
 
 
 def test_too_few_failures_give_no_rate():
@@ -35,6 +41,27 @@ def test_too_few_failures_give_no_rate():
 def test_advice_is_never_shorter_than_replication():
     advice = costs_of(history_of([5]), mtbf_s=20).advice
     assert (advice.interval_s, advice.limited_by) == (REPLICATE_S, "replicated")
+
+
+def test_a_crash_loop_gives_no_rate():
+    run = history_of([1] * 4)
+    assert costs_of(run).advice
+    run.alive = [(ended_ns - 30 * 10**9, ended_ns) for _, ended_ns in run.alive]
+    assert costs_of(run).advice is None
+
+
+def test_quick_saves_are_not_advised_every_few_seconds():
+    run = history_of([5])
+    run.saves = [replace(save, busy_ns=10**6, replicated_ns=0) for save in run.saves]
+    advice = costs_of(run, mtbf_s=3600).advice
+    assert (advice.interval_s, advice.limited_by) == (30, "minimum")
+
+
+def test_a_history_of_0_5_0_opens():
+    (run,) = archive.decode_runs(base64.b64decode(WRITTEN_BY_0_5_0))
+    assert run == history_of([2, 1])
+    (failure,) = costs_of(run).failures
+    assert (failure.lost_s, failure.node, failure.resumed_from) == (LOST_S, None, None)
 
 
 @settings(max_examples=40)
@@ -113,6 +140,7 @@ def test_history_is_bounded_and_keeps_its_rate(monkeypatch):
     history.trim()
     assert len(history.runs) == 8
     assert sum(one.count_events() for one in history.runs.values()) <= 200
+    assert history.runs[run.id].dropped_ns == ns(10**7)
     kept = costs_of(history.runs[run.id])
     assert kept.advice.mtbf_s == pytest.approx(costs_of(run).advice.mtbf_s, rel=0.1)
 

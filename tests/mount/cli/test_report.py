@@ -70,6 +70,27 @@ def test_a_store_that_is_not_mounted_shows_its_space(report, tmp_path):
     assert (row["name"], row["store_bytes"]) == (str(save.parent), 1000)
 
 
+def test_it_says_when_it_leaves_runs_out(tmp_path, capsys):
+    def warnings(path, *options):
+        assert main.run(main.cli, ["report", str(tmp_path / path), "--json", *options]) == 0
+        return " ".join(json.loads(capsys.readouterr().out)["warnings"])
+
+    def store(path, **fields):
+        (tmp_path / path).mkdir(parents=True)
+        write_history(
+            DirectoryStore(str(tmp_path / path)), pack([replace(history_of([2]), **fields)])
+        )
+
+    store("a")
+    assert warnings("") == ""
+    assert "leaves out 1 run" in warnings("a", "--since", "1s")
+    store("a/inner", dropped_ns=1)
+    assert "a/inner are left out" in warnings("a")
+    assert "has forgotten others" in warnings("a/inner")
+    store("b/c/d/e/deep")
+    assert "b/c/d/e are left out" in warnings("")
+
+
 def test_json_has_the_exact_names(report):
     runs = json.loads(report("--json"))["runs"]
     assert os.fsencode(runs[-1]["path"]).endswith(b"/two\nlines\x1b[31m\xff")

@@ -1,0 +1,25 @@
+"""Remembers where the last downloads have come from, for `ckptfs report`."""
+
+from __future__ import annotations
+
+from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.types import Source
+
+FILES_KEPT = 1024
+
+
+class Sources:
+    """The farthest source of each version of a file."""
+
+    def __init__(self) -> None:
+        self._sources: dict[tuple[int, int], Source] = {}
+
+    def note(self, ino: int, version: int, copy_key: str) -> None:
+        """Notes that a copy has delivered bytes."""
+        source = Source.NODE if copy_key.startswith(REPLICA_PREFIX) else Source.STORE
+        self._sources[ino, version] = max(source, self._sources.pop((ino, version), source))
+        if len(self._sources) > FILES_KEPT:
+            del self._sources[next(iter(self._sources))]
+
+    def of(self, ino: int, version: int) -> Source:
+        return self._sources.get((ino, version), Source.UNKNOWN)
