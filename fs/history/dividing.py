@@ -58,7 +58,8 @@ def by_job(writes: Iterable[Write], writers: Writers, group_of: GroupOf) -> list
             holders[bond].append(writer_id)
     jobs = []
     while bonds:
-        members, job = [next(iter(bonds))], []
+        members = [next(iter(bonds))]
+        job: list[Write] = []
         for member in members:
             job += by_writer.pop(member, ())
             for bond in bonds.pop(member, ()):

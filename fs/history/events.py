@@ -161,7 +161,8 @@ class RunHistory(msgspec.Struct):
         return self.alive[-1][1] if self.alive else 0
 
     def count_events(self) -> int:
-        return sum(map(len, (self.saves, self.failures, self.loads, self.alive, self.undone)))
+        periods = len(self.alive) + len(self.undone)
+        return len(self.saves) + len(self.failures) + len(self.loads) + periods
 
     def count_saves(self, after_ns: int = 0, before_ns: int = 1 << 62) -> int:
         saves = self.saves[self.position(after_ns) : self.position(before_ns)]
