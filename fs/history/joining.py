@@ -62,6 +62,9 @@ def _chained(failed: RunHistory, restart: RunHistory) -> RunHistory:
 def _belongs_to(run: RunHistory, larger: RunHistory) -> bool:
     """Returns whether one process has saved in both, and not in one after the other, as a sweep does."""
     are_partners = run.directory in larger.partners or larger.directory in run.partners
+    if len(run.saves) == 1 and run.directory.startswith(larger.directory):
+        # run/500/ has turned out to be a checkpoint of run/
+        are_partners |= any(save.ended_ns == run.saves[0].ended_ns for save in larger.saves)
     if run.uid != larger.uid or not are_partners:
         return False
     if len(run.saves) < 2:

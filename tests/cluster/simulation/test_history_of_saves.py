@@ -100,6 +100,29 @@ def test_other_work_is_in_no_save(name):
     assert interval_s is None or round(costs.interval_s) == interval_s
 
 
+DELTAS = " 8s ".join(
+    f"{name}.writing 0.5s {name}.writing>{name}"
+    for name in ("model_delta_#.safetensors", "optim_delta_#.safetensors")
+)
+BASES = DELTAS.replace("_delta", "")
+MISMEASURED = {
+    "its start is in another directory": saves("state.json 9s actor/model.pt", range(6), 30),
+    "deltas": " ".join(saves(DELTAS if step % 3 else BASES, [step + 1], 39) for step in range(6)),
+}
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="these layouts are measured wrongly")
+@pytest.mark.parametrize("name", MISMEASURED)
+def test_six_unusual_saves_of_nine_seconds(name):
+    async def story(cluster):
+        await Story(cluster, node := await cluster.add()).play(f"30s {MISMEASURED[name]}")
+        return await costs_on(node)
+
+    (costs,) = run(story, **ALONE).values()
+    assert [round(save.busy_ns / 1e9) for save in costs.events] == [9] * 6
+
+
 def test_failures_name_their_node_and_resumes_their_source():
     async def story(cluster):
         nodes = await start(cluster, 2)

@@ -145,6 +145,11 @@ def test_history_is_bounded_and_keeps_its_rate(monkeypatch):
     assert kept.advice.mtbf_s == pytest.approx(costs_of(run).advice.mtbf_s, rel=0.1)
 
 
+def test_a_learned_checkpoint_is_no_run_of_its_own():
+    (run,) = join_runs([history_of([3]), history_of([1], "run/1800/")])
+    assert (run.directory, costs_of(run).saves.total_bytes) == ("run/", 3 << 30)
+
+
 def test_directories_of_one_job_are_one_run():
     actor, critic = history_of([40], "run/actor/"), history_of([40], "run/critic/")
     critic.saves = [replace(save, began_ns=save.began_ns + 1) for save in critic.saves]
