@@ -14,6 +14,7 @@ import logging
 import os
 import select
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import trio
@@ -58,15 +59,25 @@ class _Watched:
 
 
 class ExitWatcher:
-    """Tells *entries* and their journal about processes. `run` must be running."""
+    """Tells *entries* and their journal about processes. `run` must be running.
 
-    def __init__(self, entries: OpenEntries) -> None:
+    *has_tether*: a job has it open already. *on_tether* learns whether that holds, for the next worker.
+    """
+
+    def __init__(
+        self,
+        entries: OpenEntries,
+        *,
+        has_tether: bool = False,
+        on_tether: Callable[[bool], None] = lambda is_open: None,
+    ) -> None:
+        self._has_tether, self._on_tether = has_tether, on_tether
         self._entries = entries
         self._journal = entries.journal
         self._writers: dict[int, _Watched] = {}  # by pid, the least recent first
         self._epoll = select.epoll()
         self._statuses = ExitStatuses()
-        self._has_outside_writers = self._has_tether = self._is_tether_closed = False
+        self._has_outside_writers = self._is_tether_closed = False
         self._active_s = time.monotonic()
         self._activity = trio.Event()
         for writer in self._journal.running():  # under an earlier worker
@@ -93,6 +104,7 @@ class ExitWatcher:
             )
             if opcode in (protocol.FLUSH, protocol.RELEASE):
                 self._has_tether, self._is_tether_closed = True, opcode == protocol.RELEASE
+                self._on_tether(not self._is_tether_closed)
             if opcode == protocol.FLUSH and (writer := self._writers.get(self._pid_of(thread))):
                 writer.look_at(thread)
         return reply

@@ -54,13 +54,17 @@ def test_deaths_are_seen_without_help_of_the_kernel(site, before):
     assert not list(site.store.glob("*tether*"))
 
 
+@pytest.mark.parametrize("restarts", [False, only_long(True)])
 @pytest.mark.parametrize("closes", [False, True])
-def test_job_is_warned_only_if_it_writes_without_the_tether(site, closes):
+def test_job_is_warned_only_if_it_writes_without_the_tether(site, closes, restarts):
     node = site.nodes["a"] = Mount.prepare()
     run = CKPTFS, "run", "--size", "256MiB", "--durable", site.store, "--mountpoint", node.path
     job = f"""import os, subprocess
 os.closerange(3, {1 << 20 if closes else 3})
-subprocess.run(["{CKPTFS}", "status"])
+if {restarts}:  # no process closes the tether under the new worker
+    subprocess.run(["sh", "-ec", "{CKPTFS} restart {node.path}; {CKPTFS} status | grep -c 'may not'"])
+else:
+    subprocess.run(["{CKPTFS}", "status"])
 open("{node.path}/w.pt", "w")"""
     output = subprocess.check_output(
         [*OLD_KERNEL, *run, "--", sys.executable, "-c", job],
@@ -70,3 +74,4 @@ open("{node.path}/w.pt", "w")"""
         timeout=PROGRAM_S,
     )
     assert output.count("may not resume") == closes, output
+    assert not restarts or f"\n{closes:d}\n" in output, output
