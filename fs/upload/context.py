@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -140,6 +140,7 @@ class TransferContext:
     - *is_failing*: whether the last request to the store has failed.
     - *holds*: whether an open file on any node still needs the object under a key.
     - *commits*, *remote*: only in a cluster.
+    - *wait_for_save*: in a cluster, delays the hashing of a large file while the job needs the cores.
     """
 
     index: Index
@@ -158,6 +159,7 @@ class TransferContext:
     remote: RemoteFiles | None = None
     hashing: BySize[trio.CapacityLimiter] = field(default_factory=hashing_limiters)
     priority: PeerPriority = field(default_factory=PeerPriority)
+    wait_for_save: Callable[[], Awaitable[None]] | None = None
 
     @property
     def arena(self) -> Arena:

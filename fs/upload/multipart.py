@@ -283,6 +283,8 @@ class MultipartUpload:
         """Returns the checksums of the file, and of each part."""
         transfer = self._transfer
         if self._hashed is None:
+            if transfer.wait_for_save is not None:
+                await transfer.wait_for_save()
             self._hashed = await run_in_thread(
                 lambda: hash_file(
                     pin.fd, self.size, part_bytes=part_bytes, stop=lambda: self._stopping

@@ -71,6 +71,8 @@ class Cycles:
         self.is_recovered: Forward[Callable[[str], Awaitable[bool]]] = Forward()
         # The coordinator uses the cluster. The namespace asks it for names that only a directory store has.
         self.import_names: Forward[ImportNames] = Forward()
+        # The cluster uses the uploads. They pause during a save, unless one of its nodes needs them.
+        self.wait_for_save: Forward[Callable[[], Awaitable[None]]] = Forward()
 
     def require_closed(self) -> None:
         """Raises RuntimeError if a part has a stand-in for one that was never built."""

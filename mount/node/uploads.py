@@ -77,6 +77,7 @@ class Uploads:
             holds=cache.manager.fetcher.holds,
             commits=cycles.commits.stand_in() if in_cluster else None,
             remote=cycles.remote_files.stand_in() if in_cluster else None,
+            wait_for_save=cycles.wait_for_save.stand_in() if in_cluster else None,
         )
         self.publisher = Publisher(self.transfer, self.schedule, core.tree, cycles.site.stand_in())
         self.notices = ChangeNotices(

@@ -46,6 +46,7 @@ from replicator.metadata.records import (
 from replicator.replication.copy_queue import MIN_COPIES, NEW, REPAIR, CopyJob, CopyQueue
 from replicator.replication.locations import FILES_PER_READ, ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
+from replicator.replication.save_pause import PAUSE_S
 from replicator.replication.small_copies import SmallCopies, is_small
 from replicator.schema import BadRecord
 from replicator.transport.messages import MAX_SMALL_FILES
@@ -460,7 +461,7 @@ class ReplicaCopier:
 
     async def _describe(self, key: PeerKey, size_bytes: int) -> Digests:
         """Returns the checksums of a replica, and waits while its node computes them. Raises StoreError."""
-        deadline_s = trio.current_time() + size_bytes / MIN_HASHED_BYTES_S
+        deadline_s = trio.current_time() + PAUSE_S + size_bytes / MIN_HASHED_BYTES_S
         limiter = self._describing.of(size_bytes)
         while True:
             try:

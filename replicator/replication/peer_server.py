@@ -17,6 +17,7 @@ Invariants:
   has the most.
 - Held versions (fs.cache.pins) are served also if their files are deleted or rewritten.
 - A file waits for its hashing only behind files of a similar size. The hashing of a deleted version stops.
+- The hashing for a large replica or an upload waits during a save. That for a reader does not.
 - Uploads yield while large replicas are sent, unless the bandwidth limit leaves room for both.
 - Every request is answered soon. If the checksums of a file are not known yet, the answer is a refusal with *retry*.
 """
@@ -96,6 +97,7 @@ class PeerServer:
     *on_question* returns the answer to a question, or raises Refused.
     *knows* returns whether a node knows a message.
     *is_replicating* returns whether a node fetches a file as one of its holders, and not for a reader.
+    *wait_for_save*: see replicator.replication.save_pause.
     """
 
     def __init__(
@@ -112,7 +114,9 @@ class PeerServer:
         on_question: Callable[[messages.Question], Awaitable[object]] = _refuse_question,
         knows: Callable[[str, type[messages.Message]], bool] = lambda node, kind: True,
         is_replicating: Callable[[str, int], bool] = lambda node, ino: True,
+        wait_for_save: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
+        self.wait_for_save = wait_for_save
         self._is_replicating = is_replicating
         self._on_question = on_question
         self._knows = knows
@@ -346,6 +350,8 @@ class PeerServer:
     async def checksums(self, number: InodeNumber, version: int) -> Digests:
         """Returns the checksums of a version with its piece table, however long the hashing takes. Raises Refused."""
         ino = self._index.node_ids.node(number)
+        if self._known_digests(ino, version) is None:
+            await self.wait_for_save()
         with self._open(ino, version):
             if self._known_digests(ino, version) is None:
                 await self._compute_digests(ino, version)
@@ -384,11 +390,16 @@ class PeerServer:
         if digests is None:
             # repeated requests would pause the uploads for as long as the hashing takes
             new_bytes = 0 if (ino, version) in self._hashing else size
-            with (
-                trio.move_on_after(HASH_ANSWER_S) as waiting,
-                self._before_uploads(link, ino, new_bytes),
-            ):
-                await self._compute_digests(ino, version)
+            is_read = self._index.version_id(ino, version) in self._held.read
+            with trio.move_on_after(HASH_ANSWER_S) as waiting:
+                if (
+                    new_bytes > URGENT_BYTES
+                    and not is_read
+                    and self._is_replicating(link.peer, ino)
+                ):
+                    await self.wait_for_save()
+                with self._before_uploads(link, ino, new_bytes):
+                    await self._compute_digests(ino, version)
             digests = self._known_digests(ino, version)
             if digests is None and waiting.cancelled_caught:
                 raise Refused("its checksums are not known yet", RefusalKind.HASHING)
@@ -403,7 +414,7 @@ class PeerServer:
         """
         key = ino, version
         if key not in self._hashing:
-            if len(self._hashing) >= MAX_LINKS:
+            if len(self._hashing) >= MAX_LINKS or self._known_digests(ino, version) is not None:
                 return
             self._hashing[key] = trio.Event()
             self._nursery.start_soon(self._store_digests, ino, version)

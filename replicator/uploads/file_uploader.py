@@ -30,6 +30,7 @@ from fs.threads import for_each, run_in_thread
 from fs.types import InodeNumber
 from fs.upload.multipart import whole_parts
 from fs.upload.multipart_table import MultipartTable
+from replicator.transport.lateness import LATE_S
 from replicator.transport.messages import (
     MAX_CHUNK_BYTES,
     MAX_ORDERS,
@@ -54,7 +55,10 @@ HASH_WAIT_S = 0.005  # enough for checksums that are known already, which saves 
 
 
 class LocalVersions(Protocol):
-    """The versions that this node has (replicator.replication.peer_server). Both methods raise Refused."""
+    """The versions that this node has (replicator.replication.peer_server). Their methods raise Refused."""
+
+    @property
+    def wait_for_save(self) -> Callable[[], Awaitable[None]]: ...
 
     async def checksums(self, number: InodeNumber, version: int) -> Digests: ...
 
@@ -107,6 +111,10 @@ class FileUploader:
             elif job.sender == poll.sender:
                 self._end(job)
         started = [self._start(order, poll.sender) for order in poll.new]
+        if all(not job.order.upload_id and not job.ended.is_set() for job in self._jobs.values()):
+            # during a save nothing advances, and the next poll would follow at once
+            with trio.move_on_after(LATE_S / 2):
+                await self._versions.wait_for_save()
         with trio.move_on_after(HASH_WAIT_S):
             for job in filter(None, started):
                 if not job.order.upload_id:

@@ -43,6 +43,7 @@ from replicator.replication.read_repair import ReadRepair
 from replicator.replication.relocation import Relocator
 from replicator.replication.replica_space import ReplicaSpace
 from replicator.replication.report import ReplicaReport
+from replicator.replication.save_pause import SavePause
 from replicator.replication.shared_reads import SharedReads
 from replicator.transport import messages
 from replicator.transport.link import Link
@@ -148,6 +149,16 @@ class ClusterReplicas:
                         raise messages.Refused("this node has no object store", retry=True)
                     return await uploader.answer(question)
 
+        def is_urgent() -> bool:
+            rules, members = core.resources.policy.rules, membership.members.values()
+            return any(numbered.rule.fsync != "local" for numbered in rules) or any(
+                member.draining or member.leaving or member.has_memory_pressure
+                for member in members
+            )
+
+        self._cores = SpareCores()
+        pause = SavePause(core.open_files, self._cores.exist, is_urgent)
+        cycles.wait_for_save.bind(pause.wait)
         senders = trio.CapacityLimiter(max(MIN_SENDERS, settings.transfers))
         self.peer_server = PeerServer(
             metadata.inodes,
@@ -161,6 +172,7 @@ class ClusterReplicas:
             on_question=on_question,
             knows=peers.knows,
             is_replicating=self._is_replicating,
+            wait_for_save=pause.wait,
         )
         uploader: FileUploader | None = (
             None
@@ -207,7 +219,7 @@ class ClusterReplicas:
             self.rules.any_fsync_waits, transfers=settings.transfers, has_lapsed=membership.has_lapsed,
         )  # fmt: skip
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
-        has_spare_cores = SpareCores().exist
+        has_spare_cores = self._cores.exist
         self.growing_files = GrowingFiles(
             metadata.inodes, locations, self.holders, peers, has_spare_cores
         )

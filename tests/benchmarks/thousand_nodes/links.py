@@ -43,6 +43,9 @@ class CountingUploader(FileUploader):
         await trio.sleep_until(self._idle_s)
         self._cluster.store.add_parts(upload_id, parts, size_bytes)
 
+    async def wait_for_save(self) -> None:
+        """A simulated node has spare cores."""
+
     async def checksums(self, number: int, version: int) -> Digests:
         return digests_of(self._cluster.file_bytes, number)
 

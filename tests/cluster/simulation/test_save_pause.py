@@ -1,0 +1,99 @@
+"""Transfers wait while a save needs the cores of its node, but not for long, and not if anybody waits for them."""
+
+import pytest
+import trio
+
+from replicator.replication.save_pause import GROWTH_BYTES, PAUSE_S
+from tests.support.virtual.cluster import run
+
+DATA = bytes(range(256)) * (2 << 12)
+SOON_S = PAUSE_S / 2
+
+
+async def save(cluster, node, step_bytes=GROWTH_BYTES, task_status=trio.TASK_STATUS_IGNORED):
+    """Closes the file `model`, and writes another one until it is cancelled. That one stays open."""
+    cluster.nursery.start_soon(cluster.keep_timers_exact)
+    fh = await node.open("optimizer")
+    with trio.CancelScope() as scope:
+        await node.write("model", DATA)
+        task_status.started(scope)
+        while True:
+            for _ in range(4):
+                node.append(fh, bytes(step_bytes))
+                await trio.sleep(0.1)
+            await node.truncate("optimizer", 0)
+
+
+async def two_nodes(cluster):
+    """Returns the elected node and another one."""
+    cluster.has_spare_cores = False
+    await cluster.add()
+    return await cluster.elected(), await cluster.add()
+
+
+async def is_hashed(node, name):
+    attr = await node.stat(name)
+    return node.parts.core.objects.digests(attr.ino, attr.version) is not None
+
+
+async def gets_replica(node, name, within_s):
+    return not (await node.ask("wait", name, until="replicated", timeout_s=within_s)).timed_out
+
+
+@pytest.mark.parametrize("writer", [0, 1], ids=["elected", "other"])
+def test_transfers_begin_when_the_writers_stop(writer):
+    async def story(cluster):
+        node = (await two_nodes(cluster))[writer]
+        saving = await cluster.nursery.start(save, cluster, node)
+        await trio.sleep(SOON_S)
+        assert not (await is_hashed(node, "model") or cluster.store.uploads(""))
+        saving.cancel()
+        await trio.sleep(1)
+        assert cluster.store.uploads("")
+        assert await gets_replica(node, "model", 0.3)
+
+    run(story, has_store=True)
+
+
+def test_an_endless_save_leaves_transfers_half_of_the_time():
+    async def story(cluster):
+        _, node = await two_nodes(cluster)
+        await cluster.nursery.start(save, cluster, node)
+        assert await gets_replica(node, "model", PAUSE_S + 1)
+        await node.write("second", DATA)
+        assert await gets_replica(node, "second", SOON_S)
+        await trio.sleep(PAUSE_S)
+        await node.write("third", DATA)
+        assert not await gets_replica(node, "third", SOON_S)
+        assert not any("cannot copy" in line for line in cluster.log)
+
+    run(story)
+
+
+@pytest.mark.parametrize("cause", ["spare cores", "slow writer", "fsync", "drain"])
+def test_no_pause_if_it_would_not_help(cause):
+    async def story(cluster):
+        other, node = await two_nodes(cluster)
+        cluster.has_spare_cores = cause == "spare cores"
+        if cause == "drain":
+            await other.ask("job_end", task="hurry")
+        step_bytes = 4096 if cause == "slow writer" else GROWTH_BYTES
+        await cluster.nursery.start(save, cluster, node, step_bytes)
+        assert await gets_replica(node, "model", SOON_S)
+
+    rules = [{"path": "**", "fsync": "replicated"}] if cause == "fsync" else []
+    run(story, has_store=cause == "drain", rules=rules)
+
+
+def test_readers_and_small_files_do_not_wait():
+    async def story(cluster):
+        holder, node = await two_nodes(cluster)
+        await cluster.nursery.start(save, cluster, node)
+        with trio.fail_after(SOON_S):
+            await node.write("small", DATA[: 1 << 20])
+            assert await gets_replica(node, "small", SOON_S)
+            assert not await is_hashed(node, "model")
+            is_equal = await holder.read("model") == DATA
+        assert is_equal
+
+    run(story)
