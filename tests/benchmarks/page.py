@@ -16,10 +16,8 @@ SHOWN = {
     "node": "",
     "ranks": _NO_CPU,
     "ranks_limited": _NO_CPU,
-    "serial_nodes": "(?!elapsed|a slice)",
-    "serial_others": "(?!elapsed)",
-    "large_uploads": "size|until it is|the same|elected node: (CPU|most)",
-    "etcd_load": "(create|close)[^,]*$|create between|etcd: (CPU b|extra|size|most)",
+    "large_uploads": "size|until it is|the same|elected node: (CPU time per|most memory)",
+    "etcd_load": "(create|close) during[^,]*$|create between saves,|etcd: (CPU b|extra|size|most)",
 }
 HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "ratio"
 HEADLINE_COLUMNS = {
