@@ -57,6 +57,7 @@ NEW_MOUNT = "the end of the previous mount"
 GATHER_S = 0.02  # changes that come together are reviewed together
 # the pause after a review; beyond MAX_PAUSE_S, and if a process waits, only the shorter one
 PAUSE_PER_FILE_S, MIN_PAUSE_PER_FILE_S, MAX_PAUSE_S = 500e-6, 20e-6, 10.0
+COPIED_BYTES_S, LARGE_PAUSE_S = 10**9, 0.15
 REVIEW_S, IDLE_REVIEW_S, RETRY_S, TIDY_S = 0.5, 60.0, 1.0, 2.0
 LATE_S = 0.5
 RECENT_NS = 3600 * 10**9  # a new keeper reads series without a record if they changed since then
@@ -561,8 +562,14 @@ async def _pause(series: KeptSeries) -> None:
     pause_s = GATHER_S + min(PAUSE_PER_FILE_S * files, MAX_PAUSE_S)
     if pause_s <= REVIEW_S:
         await trio.sleep(pause_s)
-        return
-    await trio.sleep(MIN_PAUSE_PER_FILE_S * files)
+        # the copies of a large save take longer anyway, and need the cores
+        saves = [] if series.deaths else series.history.saves[-2:]
+        sizes = (sum(file.size for file in save.written.values()) for save in saves)
+        pause_s = min(max(sizes, default=0) / COPIED_BYTES_S, LARGE_PAUSE_S)
+        if trio.current_time() >= began_s + pause_s:
+            return
+    else:
+        await trio.sleep(MIN_PAUSE_PER_FILE_S * files)
     with trio.move_on_at(began_s + pause_s):
         await hurry.wait()
 

@@ -50,8 +50,8 @@ class Pools:
                         cached_bytes=limit.reclaimable_bytes,
                     )
                 )
-        if self._is_job and (node := memory.meminfo()):
-            pools.append(Pool("node", node["MemTotal"], node["MemAvailable"]))
+        if self._is_job and (node := memory.total_and_available()):
+            pools.append(Pool("node", node[0], node[1]))
         return pools
 
 

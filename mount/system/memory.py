@@ -7,6 +7,7 @@ touches them first, and kills processes of a cgroup that reaches its limit. Stan
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ USAGES = ("memory.current", "memory.usage_in_bytes")
 # Caches that the kernel can free, without tmpfs. In version 1, only "total_" includes the cgroups below.
 RECLAIMABLE = ("active_file", "inactive_file", "slab_reclaimable")
 SEARCH_S = 2.0
+_TOTAL_AND_AVAILABLE = re.compile(r"Mem(?:Total|Available): +(\d+)")
 
 
 class Cgroup(NamedTuple):
@@ -46,7 +48,8 @@ class CgroupLimit(NamedTuple):
 
 def _read(path: str) -> str:
     try:
-        return os.fsdecode(Path(path).read_bytes())
+        with open(path, "rb", 0) as file:
+            return os.fsdecode(file.read())
     except OSError:
         return ""
 
@@ -184,6 +187,11 @@ def meminfo() -> dict[str, int]:
         name: number * (1 if name.startswith("HugePages_") else 1024)
         for name, number in _read_numbers("/proc/meminfo").items()
     }
+
+
+def total_and_available() -> list[int]:
+    """Returns these two sizes of `meminfo` in a fraction of its time; nothing without /proc."""
+    return [int(kib) << 10 for kib in _TOTAL_AND_AVAILABLE.findall(_read("/proc/meminfo"))]
 
 
 def memory_limit_bytes() -> int:

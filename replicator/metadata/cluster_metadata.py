@@ -22,7 +22,7 @@ from fs.metadata.catalog import LocalCatalog, no_fault
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
-from replicator.gathering import LARGE_BYTES, Gathering
+from replicator.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
 from replicator.metadata.changes import Namespace
 from replicator.metadata.cluster_catalog import ClusterCatalog
 from replicator.metadata.inode_writer import HolderChooser
@@ -126,7 +126,8 @@ class ClusterMetadata:
         self._changed_files: set[InodeNumber] | None = None
         self._followed_revision = 0
         self._has_followed = trio.Event()
-        self._new_names, self._new_times = Gathering(is_large_file), Gathering(lambda _: False)
+        self._new_names = Gathering(is_large_file, LARGE_TOKENS)
+        self._new_times = Gathering(lambda _: False)
         self._marking = trio.Lock()
         self._marks_begun = 0
         self._last_mark = 0, 0  # its number, and its revision

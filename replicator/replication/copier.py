@@ -33,7 +33,7 @@ from fs.storage.size_classes import BySize
 from fs.threads import in_slices, run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.etcd import RETRY_S, EtcdError, Kv, Txn, follow
-from replicator.gathering import Gathering
+from replicator.gathering import LARGE_TOKENS, Gathering
 from replicator.metadata.cluster_metadata import ClusterMetadata, is_large_file
 from replicator.metadata.records import (
     Record,
@@ -102,7 +102,7 @@ class ReplicaCopier:
         self._hash_waits = 0
         self._describing = BySize(lambda size: trio.CapacityLimiter(copies))
         self._may_fsync_wait = may_fsync_wait
-        self._gathering = Gathering(is_large_file)
+        self._gathering = Gathering(is_large_file, LARGE_TOKENS)
         self._small_copies = SmallCopies(metadata.index, locations, fetcher, peers, space)
         self._turn = turn
         self._has_lapsed = has_lapsed

@@ -35,6 +35,7 @@ MAX_THREADS = 256  # with those that wait for silent nodes
 POLLS_PER_S = 100
 NODE_BYTES_S = 10**9  # a guess of the time before which a poll finds no result
 MIN_PAUSE_S = 0.05  # with many nodes
+PAUSE_PER_ORDER_S, MAX_BUSY_PAUSE_S = 0.01, 0.1
 MAX_PAUSE_S = 1.0  # with few nodes
 DELAY_SHARE = 0.05  # of the time that an order has taken, by which its result may be late
 ORDER_BYTES = MAX_COMMAND_BYTES - 9 * MAX_ORDERS - 512  # in one poll, beside the ids and the sender
@@ -115,7 +116,9 @@ class FileOrders:
         least_bytes = min((placed.size_bytes for placed in uploader.orders.values()), default=0)
         work_s = max(MIN_PAUSE_S, age_s, least_bytes / NODE_BYTES_S)
         turn_s = min(len(self._uploaders) / POLLS_PER_S, EXPIRY_S / 3)
-        return max(min(turn_s, work_s), min(DELAY_SHARE * age_s, MAX_PAUSE_S))
+        # a node with further orders stays busy while one result waits
+        busy_s = min(len(uploader.orders) * PAUSE_PER_ORDER_S, MAX_BUSY_PAUSE_S)
+        return max(busy_s, min(turn_s, work_s), min(DELAY_SHARE * age_s, MAX_PAUSE_S))
 
     async def _poll(self, node: str, uploader: _Uploader, answered: trio.Event) -> None:
         uploader.has_news = trio.Event()

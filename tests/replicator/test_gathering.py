@@ -5,13 +5,13 @@ import trio
 import trio.testing
 
 from replicator.etcd import DELIVERED_AT_ONCE
-from replicator.gathering import GATHER_S, MAX_DELAY_S, PROMPT_DELIVERIES, Gathering
+from replicator.gathering import GATHER_S, LARGE_TOKENS, MAX_DELAY_S, PROMPT_DELIVERIES, Gathering
 
 
-def deliveries(times_s, urgent_s=None, hurried_s=3600):
+def deliveries(times_s, urgent_s=None, hurried_s=3600, gathering=None):
     """Returns when each change is delivered. A change is the time at which it arrives."""
     coming, taken, delivered = list(times_s), [], []
-    gathering = Gathering(lambda at_s: at_s == urgent_s)
+    gathering = gathering or Gathering(lambda at_s: at_s == urgent_s)
 
     def poll():
         arrived = [at_s for at_s in coming if at_s <= trio.current_time()]
@@ -64,3 +64,8 @@ def test_urgent_changes_backlogs_and_waiters_end_the_delay():
     hurried = deliveries(times_s, hurried_s=0.5)
     assert [hurried[99], hurried[140]] == pytest.approx([0.5, times_s[140]])
     assert hurried[200] > 1
+
+
+def test_large_files_are_gathered_sooner_and_briefly():
+    delivered = deliveries(times_s := burst(16), gathering=Gathering(lambda _: True, LARGE_TOKENS))
+    assert delivered == pytest.approx(times_s[:2] + [times_s[2] + GATHER_S] * 14)
