@@ -405,8 +405,8 @@ def test_benchmark_gives_one_verdict_for_all_tasks(slurm: Slurm, launcher: str) 
     bench = f"{slurm.shared}/ckptfs/bin/ckptfs bench {directory} --size-mib 10 --rounds 1"
     job = slurm.submit(f"{LAUNCHERS[launcher]} {bench}", tasks=2)
     assert job.wait_for_end() == "COMPLETED"
-    (heading,) = job.lines(f"{directory}: ")
-    assert "5 tasks on 3 nodes" in heading and len(job.lines("verdict: ")) == 1
+    output = " ".join(map(str.strip, job.lines("")))  # Open MPI's terminal wraps the lines
+    assert "5 tasks on 3 nodes" in output and len(job.lines("verdict: ")) == 1
     assert list(directory.iterdir()) == [] and "bench" not in slurm.leftovers()
 
 
