@@ -34,6 +34,7 @@ FURTHER_TESTS = {
     "mount/daemon/supervision": "mount/daemon",
     "mount/doctor": "mount/cli/test_doctor*",
     "mount/launcher": "mount/test_python_interface.py deploy/test_packaging.py",
+    "mount/launcher/bench": "deploy/jobs/test_bench.py mount/cli/test_*bench*",
     "mount/launcher/fstab": "mount/test_lifecycle.py mount/config deploy/test_packaging.py",
     "mount/launcher/job": "deploy/jobs",
     "mount/monitoring": "*/test_metrics.py mount/cli/test_logs.py",
