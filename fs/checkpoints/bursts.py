@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 import posixpath
 import re
 import statistics
@@ -20,7 +21,7 @@ from dataclasses import dataclass
 
 from fs.checkpoints.completeness import covers, objection
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import Group, has_temporary, is_staged
+from fs.checkpoints.names import Group, has_temporary, is_best, is_result, is_staged
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
@@ -63,6 +64,14 @@ class Burst:
     def kind(self) -> set[str]:
         """The roles of its weights. Saves without one in common are no successors of each other."""
         return {write.role for write in self.large}
+
+    @functools.cached_property
+    def ending(self) -> set[str]:
+        """The keys of the small files after its weights, such as `latest`."""
+        weights_ns = [write.ended_ns for write in self.large if not is_best(write.key)]
+        ended_ns = max(weights_ns, default=math.inf)
+        small = (one for one in self.files.values() if one.role not in self.large_roles)
+        return {one.key for one in small if one.began_ns >= ended_ns and not is_result(one.key)}
 
     @functools.cached_property
     def began_ns(self) -> int:
@@ -169,7 +178,14 @@ class _Divider:
             busy_ns = max(busy_ns, write.ended_ns)
 
     def divide(self) -> list[Burst]:
-        rounds = _in_turns(self._rounds())
+        large = list(filter(self._is_large, self._writes))
+        best = dict.fromkeys(write for write in large if is_best(write.key))
+        rounds = self._rounds(large)
+        regular = self._rounds([one for one in large if one not in best]) if best else rounds
+        if slots := _in_turns(regular):
+            rounds = slots
+            for write in best:
+                min(slots, key=functools.partial(_distance_ns, write)).append(write)
         self._add_small_writes(rounds)
         saves = []
         for position, writes in enumerate(rounds):
@@ -234,9 +250,8 @@ class _Divider:
 
     # rounds: from one repetition to the next
 
-    def _rounds(self) -> list[list[Write]]:
+    def _rounds(self, large: list[Write]) -> list[list[Write]]:
         """Groups the large files. One of an earlier checkpoint joins that, because saves can overlap."""
-        large = list(filter(self._is_large, self._writes))
         next_steps, usual_pauses_ns = self._next_steps(large), self._usual_pauses_ns()
         rounds: list[dict[str, Write]] = [{}]
         by_checkpoint: dict[str, dict[str, Write]] = {}
@@ -486,9 +501,9 @@ def _is_numbered_like(change: Write, earlier: Write, later: Write) -> bool:
 
 
 def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:
-    """Divides the rounds of a job that overwrites equal slots in turns: a.pt, b.pt, a.pt, at even intervals."""
+    """Returns the saves of a job that overwrites equal slots in turns: a.pt, b.pt, a.pt, at even intervals; or none."""
     if len(rounds) < 2 or rounds[-1][0].replaced_ns is None:
-        return rounds
+        return []
     turn_ns = statistics.median_low(
         new[0].began_ns - max(write.ended_ns for write in old)
         for old, new in itertools.pairwise(rounds)
@@ -497,7 +512,11 @@ def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:
     first, *others = max(divided[:-1], key=len)
     if others and all(_are_equal(first, other) for other in others):
         return [slot for slots in divided for slot in slots]
-    return rounds
+    return []
+
+
+def _distance_ns(write: Write, others: list[Write]) -> int:
+    return min(abs(write.began_ns - other.began_ns) for other in others)
 
 
 def _between_pauses(writes: list[Write], pause_ns: float) -> list[list[Write]]:

@@ -20,7 +20,9 @@ from fs.checkpoints.bursts import Burst
 from fs.checkpoints.comparison import ComparedSave, Facts
 from fs.checkpoints.completeness import covers, objection
 from fs.checkpoints.jobs import WritingJob
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_result
+from fs.checkpoints.saves import PATIENCE_NS
 from fs.checkpoints.writes import Kind, Write, role_in_job
 
 
@@ -40,6 +42,7 @@ class Decision(NamedTuple):
     is_doubt: the save stays, but may be incomplete
     is_complete: the save stays, and no file of it will follow
     is_new_name: the torn file is unlike those of earlier saves
+    is_first: the job has no earlier save, and may start again without one
     """
 
     job: WritingJob
@@ -52,6 +55,7 @@ class Decision(NamedTuple):
     is_doubt: bool = False
     is_complete: bool = False
     is_new_name: bool = False
+    is_first: bool = False
 
 
 def decide(job: WritingJob, facts: Facts) -> Decision:
@@ -102,9 +106,8 @@ def _by_certain_evidence(case: ComparedSave) -> Decision | None:
         if writes := _damaged_with(case, file):
             # All nodes that had step_5/model.pt are lost.
             reason = f"no copy of {file.key} is left"
-            return Decision(
-                case.job, case.save, Evidence.CERTAIN, reason, writes, file.key, is_loss=True
-            )
+            decision = Decision(case.job, case.save, Evidence.CERTAIN, reason, writes, file.key)
+            return decision._replace(is_loss=True, is_first=_is_first_attempt(case))
     for file in files:
         if (
             file not in case.facts.lost
@@ -181,6 +184,8 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     if file.role in save.after_commit:
         # The job writes export.pt after meta.json, so the save is complete without it.
         return [file]
+    if is_lost and _is_first_attempt(case):
+        return _since_loss(case)
     if not case.has_precedent:
         # `cp -r` has lost 5/model.pt. Its other files stay, but 5/done must not outlive the weights.
         lost = [weights for weights in save.large if weights in case.facts.lost]
@@ -188,6 +193,48 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         markers = [one for one in save.files.values() if one.began_ns >= ended_ns and not one.size]
         return lost + markers if lost and markers else []
     return list(dict.fromkeys([*_whole_save(case), file]))
+
+
+def _is_first_attempt(case: ComparedSave) -> bool:
+    """Returns whether a job has died with the first save of its run, before that had its copies."""
+    job, save, facts = case.job, case.save, case.facts
+    if case.has_precedent or job.loaded or facts.numbered_keys:
+        return False
+    if case.is_accepted or any(file.replaced_ns is not None for file in save.large):
+        return False
+    keys = [file.key for file in save.large]
+    # A pause can divide a first save. Once the job has repeated itself, a new name is an export.
+    roles = [role for one in job.saves for role in one.kind]
+    if len(roles) > len(set(roles)):
+        return False
+    is_state = bool(case.checkpoints_of(keys)) or any(map(is_named_like_state, keys))
+    is_recent = case.first_end.ended_ns - save.ended_ns < PATIENCE_NS
+    return is_state and is_recent and case.first_end.has_died
+
+
+def _since_loss(case: ComparedSave) -> list[Write]:
+    """Returns the changes after the last instant at which all files of a save had a copy, with their checkpoint."""
+    writes = [write for part in case.job.saves for write in part.writes]
+    save = Burst(writes, case.save.large_roles)
+    files = (file for file in save.files.values() if not is_result(file.key))
+    lost = [file for file in files if file in case.facts.lost]
+    if not set(lost).intersection(save.large):
+        # The only weights that the run has must stay.
+        return []
+    cut_ns, keys = min(file.ended_ns for file in lost), [file.key for file in lost]
+    made = (one.key for one in save.writes if one.kind is Kind.DIRECTORY and "#" in one.role)
+    numbered = tuple(top for top in made if any(key.startswith(top) for key in keys))
+    checkpoints = case.checkpoints_of(keys)
+
+    def is_undone(write: Write) -> bool:
+        own = case.checkpoints_of([write.key])
+        if own & checkpoints or write.key.startswith(numbered) or write in lost:
+            return True
+        # final.pt has a copy, and step_1/ has none.
+        is_export = bool(checkpoints or numbered) and not own and write in save.large
+        return write.is_open or (write.ended_ns >= cut_ns and not is_export)
+
+    return list(filter(is_undone, save.writes))
 
 
 # declared: a file ends each save

@@ -93,8 +93,7 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     for write in decision.save.large:
         if all(_was_taken_over(one, scene) for one in (write, newest.get(write.key, write))):
             return UndoRefusal(f"another process has written {write.key} since", is_harmless=True)
-    roles = decision.save.kind or set(decision.save.large_roles)
-    earlier = [save for save in job.saves if save.began_ns < began_ns and save.kind & roles]
+    earlier = _cuts_before(decision.save, [one for one in job.saves if one.began_ns < began_ns])
     if all(job.is_best(write.key) for write in writes):
         # An older best.pt must not take last.pt back.
         earlier = []
@@ -116,6 +115,16 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
         except _Impossible as obstacle:
             obstacles.append(str(obstacle))
     return UndoRefusal(obstacles[0])
+
+
+def _cuts_before(save: Burst, earlier: list[Burst]) -> list[Burst]:
+    """Returns the saves to whose ends a job can return: those with like weights, and those that end as these do.
+
+    So slot_a/ counts between two slot_b/ if it has set `latest`, and an export does not.
+    """
+    roles = save.kind or set(save.large_roles)
+    endings = save.ending.union(*(one.ending for one in earlier if one.kind & roles))
+    return [one for one in earlier if one.kind & roles or one.ending & endings]
 
 
 def _was_taken_over(write: Write, scene: Scene) -> bool:
@@ -280,6 +289,13 @@ class _Undo:
             if not self._decision.is_new_name:
                 keys = {key for key in keys if role_in_job(key) in roles}
             needed = {key: self._scene.now.get(key) for key in keys}
+        elif save.kind.isdisjoint(self._decision.save.kind):
+            # After epoch_1/, the job has deleted step_4/ to make room for step_5/.
+            deleted = {one.ino for one in self._writes if one.kind is Kind.DELETE}
+            files = (file for one in self._scene.own for file in one.checkpoint.files)
+            needed = {
+                one.key: one for one in files if one.ino in deleted and one.mtime_ns < save.ended_ns
+            }
         unknown = save.files.keys() - needed.keys() if save else ()
         for write in save.writes if save else ():
             if (key := write.key) in unknown and write.kind in (Kind.FILE, Kind.LINK):
@@ -391,9 +407,10 @@ class _Undo:
         after = {key: scene.now[key] for key in self._needed if key in scene.now} | self._restored
         own = [file for key, file in after.items() if role_in_job(key) in self._roles]
         weights = [file for file in own if file.is_data or scene.group_of(file.key)]
-        # only a marker leaves without a save to resume from: a job must not start again from step 0
-        is_marker = self._is_loss and self._base == (None, None) and not self._job.loaded
-        if not weights and not (is_marker and not scene.group_of(self._decision.key)):
+        # A job must not start again from step 0, unless it has lost its first save, or a marker would outlive that.
+        may_leave = self._is_loss and self._base == (None, None) and not self._job.loaded
+        may_leave &= self._decision.is_first or not scene.group_of(self._decision.key)
+        if not (weights or may_leave):
             raise _Impossible("no earlier save has a copy")
         for key in self._restored.keys() & scene.now.keys():
             now = scene.now[key]

@@ -179,7 +179,7 @@ class Recoverer:
             if not _is_news(decision, endings):
                 continue
             touched, awaited = last_saves.series_of(decision.writes), decision.job.awaited
-            if decision.is_new_name:
+            if decision.is_new_name or decision.is_first:
                 touched.add(series)
             plan = await self._plan_by_writers(series, decision, touched)
             if decision.writes:

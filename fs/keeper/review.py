@@ -16,6 +16,7 @@ from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.comparison import DUE_NS, DUE_SAVES
 from fs.checkpoints.completeness import covers
 from fs.checkpoints.records import (
+    Reversal,
     SavedFile,
     TierRecord,
     VersionId,
@@ -228,6 +229,7 @@ class Reviewer:
         is_over = idle_ns >= PATIENCE_NS or series.used_ns <= record.accepted_ns
         is_removed = was_removed(series, self._book, self._names, is_used=_is_used(series))
         is_released = not _is_used(series) and (is_over or is_removed or series.is_released)
+        is_released = is_released and not any(map(self._has_only_save, record.reversals))
         if is_removed and not is_released:  # a new run has its name
             series.removed = {ino for ino, _ in series.kept}
             if self._store is not None:
@@ -238,6 +240,10 @@ class Reviewer:
             series.history.adopt([], 0)
             series.stored = None  # also a record without checkpoints must be deleted
         series.is_released = is_released
+
+    def _has_only_save(self, done: Reversal) -> bool:
+        """Returns whether a recovery has set a first save aside. Its node may return after days."""
+        return not done.restored and self._names.find(done.folder + done.back.key) is not None
 
     # targets
 

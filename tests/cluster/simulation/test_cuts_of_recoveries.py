@@ -13,6 +13,10 @@ NAMED_IN_TURN = "actor.pt 4s 1:critic.pt 4s 2:reward.pt"
 NUMBERED_IN_TURN = IN_TURN.replace("rank", "step_#/rank")
 PAIR, STEP = "model.pt optim.pt", "step_#/model.pt step_#/optim.pt"
 TWO_SERIES = "model_step_#.pt ema/step_#.pt"
+SLOTS = "a/model.pt latest=a 90s b/model.pt latest=b 90s"
+STEP_AND_EPOCH = (
+    f"{saves('step_#.pt latest=step_#.pt')} -step_1.pt -step_2.pt epoch_1.pt latest=epoch_1.pt"
+)
 RARE = "keep/step_#/a.pt keep/step_#/b.pt"
 
 
@@ -40,6 +44,10 @@ STORIES = {
     "a rarer series": f"{saves(PAIR)} {saves(RARE, [1])} {saves(PAIR)} | {RARE.replace('#', '2')}... !kill",
     "the first of a second series": f"{saves(STEP)} | epoch_1/model.pt epoch_1/optim.pt... !kill",
     "a second series of fixed names": torn(f"{STEP} last/model.pt last/optim.pt"),
+    "the other slot": f"{SLOTS} | a/model.pt... !kill",
+    "slots and a best model": f"{SLOTS.replace('90s', 'best.pt 90s')} {SLOTS.replace('=b', '=b best.pt')} | !kill",
+    "a base after its deltas": f"{STEP_AND_EPOCH} -step_3.pt 10s | step_5.pt... !kill",
+    "room for a save after another kind": f"{STEP_AND_EPOCH} 10s | -step_3.pt step_5.pt... !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
