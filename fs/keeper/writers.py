@@ -112,8 +112,11 @@ class KnownWriters:
     def _entries(self, ino: InodeNumber, kind: Kind) -> list[Write]:
         return [write for write in self._by_ino.get(ino, ()) if write.kind is kind]
 
+    def deletion_of(self, ino: InodeNumber) -> Write | None:
+        return next(iter(self._entries(ino, Kind.DELETE)), None)
+
     def deleter_of(self, ino: InodeNumber) -> Writer | None:
-        return next((self.get(write.writer) for write in self._entries(ino, Kind.DELETE)), None)
+        return self.get(deletion.writer) if (deletion := self.deletion_of(ino)) else None
 
     def last_write(self, ino: InodeNumber) -> Write | None:
         """Returns the entry of the process that has created or truncated an inode last."""

@@ -2,7 +2,8 @@
 
 Invariants:
 - A deletion goes early if a published cut had it, and only the keeper has kept the object until then.
-- The keeper cannot keep an object under its name once a cut has brought a whole save like it. That gets a spare key.
+- The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of weights
+  that were written beside it before its deletion. It then gets a spare key.
 - While the store is full, old checkpoints go early, and what the job had deleted before it wrote the waiting files.
   Without ckptfs it would not have come to its later deletions: `gzip` fails, and leaves the original.
 - No object of a file that still has a name goes early.
@@ -14,7 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
-from fs.checkpoints.names import is_log
+from fs.checkpoints.names import is_best, is_log
 from fs.checkpoints.records import may_hold_weights
 from fs.checkpoints.writes import role_in_job
 from fs.keeper.book import KeptSeries
@@ -66,8 +67,14 @@ class EarlyDeletions:
     async def replaced_by(self, spared: set[int], saved: list[Difference]) -> ReplacedObjects:
         """Returns the objects among *spared* (see `spared_in`) that the uploads of a whole save replace."""
         book, new_bytes, replaced = self._schedule.book, Counter[str](), defaultdict(list)
+        home_bytes, closed_ns = Counter[str](), Counter[str]()
         async for found in in_slices(saved if spared else ()):
             new_bytes[role_in_job(found.key)] += found.size
+            is_weights = may_hold_weights(found.key, found.size) and not is_best(found.key)
+            if found.new and is_weights and (place := book.locate(found.key)):
+                home_bytes[place.home] += found.size
+                mtime_ns = found.new.attr.mtime_ns
+                closed_ns[place.home] = min(closed_ns[place.home] or mtime_ns, mtime_ns)
         checkpoints = defaultdict(list)
         async for ino in in_slices(spared if saved else ()):
             for row in self._transfer.objects.of(ino):
@@ -77,10 +84,18 @@ class EarlyDeletions:
             old_bytes = Counter[str]()
             for row in [row for row in rows if may_hold_weights(row.key, row.size)] or rows:
                 old_bytes[role_in_job(row.key)] += row.size
-            if all(
+            is_alike = all(
                 role in new_bytes and new_bytes[role] >= ALIKE * old_bytes[role]
                 for role in old_bytes
-            ):
+            )
+            # The job has written base_4.pt, and then deleted delta_3.pt.
+            deletion = book.writers.deletion_of(self._transfer.index.node_ids.ino(rows[0].ino))
+            is_superseded = deletion is not None and any(
+                rows[0].mtime_ns < closed_ns[home] < deletion.began_ns
+                and home_bytes[home] >= ALIKE * old_bytes.total()
+                for home in series.record.homes
+            )
+            if is_alike or is_superseded:
                 replaced[series].extend(rows)
         return replaced
 

@@ -88,7 +88,7 @@ class Round(Staging):
                 map(self._is_new_weights, changes.values())
             )
             self._running = choice.running
-            if self._is_exact:
+            if not choice.is_forced:
                 publisher.closed.add_to(changes)
             if await publisher.safe.open_series(changes.values()):
                 return True

@@ -11,6 +11,7 @@ from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
 PARTS, STEP = "unet/a.pt 2s 1:text/a.pt meta.json", "step_#/a.pt 1s step_#/b.pt"
+DELTAS = "epoch_1.pt 70s step_2.pt 70s step_3.pt 70s -step_2.pt 70s"
 STORIES = {
     "a whole save": f"{saves(PARTS)} {PARTS} | 4s",
     "one of two directories": f"{saves(PARTS)} | unet/a.pt 4s",
@@ -21,6 +22,10 @@ STORIES = {
     "the first save of a resumed job": "x/a.pt y/a.pt !0 20s <x/a.pt <y/a.pt 9s | x/a.pt 30s",
     "a save that stays smaller": f"{saves(STEP)} step_4/a.pt | 70s",
     "an export": f"{saves(STEP)} final.pt !0 | 20s",
+    "a base after its deltas": f"{DELTAS} epoch_4.pt -step_3.pt | 70s",
+    "deltas without a cut": f"{DELTAS.replace('70', '10')} epoch_4.pt -step_3.pt | 70s",
+    "deltas before their base": f"{DELTAS} | -step_3.pt 70s",
+    "deltas after a best model": f"{DELTAS} best.pt | -step_3.pt 70s",
     "another open file": f"1:features.h5... 20s {saves(STEP, [1])} |",
     "an open log": f"{saves(STEP)} 1:train.log... {saves(STEP, [4], 4)} |",
 }
@@ -40,7 +45,11 @@ def of_run(files):
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_the_store_gets_a_save_when_it_has_ended(name):
+def test_the_store_gets_a_save_when_it_has_ended(request, name):
+    if name == "deltas without a cut":
+        reason = "the keeper's target is uploaded after the cut that has deleted it"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+
     async def story(cluster):
         job = Story(cluster, await cluster.add())
         await job.play(STORIES[name])
