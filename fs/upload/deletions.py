@@ -2,8 +2,8 @@
 
 Invariants:
 - A deletion goes early if a published cut had it, and only the keeper has kept the object until then.
-- The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of weights
-  that were written beside it before its deletion. It then gets a spare key.
+- The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of
+  weights that were written beside it before its deletion. It then gets a spare key.
 - While the store is full, old checkpoints go early, and what the job had deleted before it wrote the waiting files.
   Without ckptfs it would not have come to its later deletions: `gzip` fails, and leaves the original.
 - No object of a file that still has a name goes early.

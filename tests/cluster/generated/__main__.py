@@ -10,6 +10,7 @@ import statistics
 import sys
 from collections import Counter, defaultdict
 
+from tests.cluster.generated.habits import FORCES
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.simulated import LOSSES, simulate
 
@@ -21,13 +22,14 @@ def main():
     parser.add_argument("--lose", choices=LOSSES, default="all")
     parser.add_argument("--nodes", type=int, help="default: 3 with --lose one, else a single mount")
     parser.add_argument("--commit", action="store_true", help="declare the last file of each save")
+    parser.add_argument("--force", choices=FORCES, help="leave the run no pause for a cut")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.freeze()
     places, is_traced = defaultdict(list), options.end is None
     for seed in range(options.first, options.end or options.first + 1):
-        script = JobScript(seed, has_commit=options.commit)
+        script = JobScript(seed, has_commit=options.commit, force=options.force)
         if is_traced:
             print(vars(script.habits))
         for place, one in simulate(

@@ -9,6 +9,8 @@ from tests.cluster.generated.trees import Contents
 SAVES = 7
 ERROR, MIXTURE = "error", "mixture"
 LAYOUTS = {"directories": 4, "files": 2, "fixed": 3, "swap": 1, "slots": 1, "incremental": 1}
+# Why a run has no pause: other jobs always write weights in it, or its files must leave the RAM at once.
+FORCES = "sweep", "ram"
 DELTAS = 3  # saves from one base of an incremental job to the next
 
 
@@ -51,10 +53,13 @@ class JobHabits:
         self.upload = pick(0.1, 0.5, 1.5)
         self.samplers = pick(0, 0, 0, 0, 0, 2)  # further processes, never quiet together
         self.persist = pick(*6 * ["always"], "latest", "every 2nd")
+        self.force = None
         vars(self).update(chosen)
         self._remove_contradictions()
 
     def _remove_contradictions(self):
+        if self.force == "sweep":
+            self.samplers = 2
         if self.layout == "slots":
             self.end = "pointer"
         if self.layout in ("fixed", "swap") and self.end == "pointer":

@@ -2,6 +2,7 @@
 
 After a failure it forgives directories, temporary names, open files, the order of processes between two barriers, and
 the end of the log. After a clean end it forgives none of these. A rule may leave out saves that the job does not load.
+The other jobs of a sweep may be at other instants.
 """
 
 import functools
@@ -10,7 +11,7 @@ from typing import NamedTuple
 
 from tests.cluster.generated import trees
 from tests.cluster.generated.habits import MIXTURE, SAVES
-from tests.cluster.generated.trees import DIRECTORY, EMPTY, LOG, TORN, UNREADABLE
+from tests.cluster.generated.trees import DIRECTORY, EMPTY, LOG, SWEEP, TORN, UNREADABLE
 
 NEVER_EXISTED = "never existed"
 SILENT_MIXTURE = "silent mixture"  # and the job loads it
@@ -99,6 +100,7 @@ class StateOracle:
             ):
                 continue
             is_passing = path.endswith("/") or self._habits.temporary in path
+            is_passing |= path.startswith(SWEEP)
             if wanted != found and (is_exact or not is_passing):
                 yield path
 

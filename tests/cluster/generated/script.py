@@ -5,7 +5,7 @@ import posixpath
 import random
 
 from tests.cluster.generated.habits import SAVES, JobHabits
-from tests.cluster.generated.trees import EMPTY, LOG, Contents, JobCall, after, below
+from tests.cluster.generated.trees import EMPTY, LOG, SWEEP, Contents, JobCall, after, below
 
 CALL_S = 0.004
 
@@ -67,6 +67,9 @@ class JobScript:
             sampler, self._now_s = turn % habits.samplers, (turn + 0.1) * turn_s
             path = f"samples/{'ab'[sampler]}.dat"
             contents = Contents(f"sample {turn}.", form=".dat", size=20_000)
+            if habits.force == "sweep":
+                path = f"{SWEEP}{'ab'[sampler]}/step_{turn}.pt"
+                contents = contents._replace(form=".pt", size=70_000)
             self._make_parents(path)
             self._call("open", path, contents, habits.ranks + sampler)
             self._now_s += 1.5 * turn_s

@@ -44,7 +44,8 @@ class _Play:
         bytes_per_s *= PEERS_FASTER if link == network.PEERS else 1
         while size > network.UNMETERED_BYTES and worker.is_alive and self._is_slow:
             async with cluster.network._in_use[link]:
-                await cluster.sleep(min(size, script.habits.size) / bytes_per_s)
+                if self._is_slow:
+                    await cluster.sleep(min(size, script.habits.size) / bytes_per_s)
             size -= script.habits.size
         await cluster.network.travel()
         cluster.clock.touch()
@@ -54,6 +55,8 @@ class _Play:
         nodes = [await cluster.add() for _ in range(count)]
         if count > 1:
             await cluster.elected()
+        for node in nodes if script.habits.force == "ram" else ():
+            node.parts.copies.on_pressure(True, False)
         random.Random(script.seed).shuffle(nodes)
         processes = [Process(nodes[number % count]) for number in range(script.processes)]
         now_s = 0

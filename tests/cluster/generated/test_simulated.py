@@ -2,27 +2,33 @@
 
 import pytest
 
+from tests.cluster.generated.habits import FORCES, MIXTURE
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.simulated import LOSSES, simulate
 
 pytestmark = pytest.mark.slow
 
-FAULTS = {
-    ("one", 4): "a lost file of the first save leaves the later ones in place",
-    ("one", 8): "a lost file of the first save leaves the later ones in place",
-}
+RARE_SEEDS = 1090, 1091, 1097, 1101  # slots, and a base with deltas
 
 
 def case(loss, seed):
     marks = [] if seed == (13 if loss == "all" else 0) else [pytest.mark.long]
-    if reason := FAULTS.get((loss, seed)):
-        marks.append(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
     return pytest.param(loss, seed, marks=marks)
 
 
 @pytest.mark.parametrize(
-    ("loss", "seed"), [case(loss, n) for loss in LOSSES for n in range(40 if loss == "all" else 20)]
+    ("loss", "seed"),
+    [case(loss, n) for loss in LOSSES for n in (*range(40 if loss == "all" else 20), *RARE_SEEDS)],
 )
 def test_failure_leaves_a_state_that_the_run_has_had(loss, seed):
     judgements = simulate(JobScript(seed), loss)
     assert {place: one for place, one in judgements.items() if one.faults} == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("force", FORCES)
+@pytest.mark.parametrize("seed", range(20, 32))
+def test_a_new_mount_takes_back_the_half_save_of_a_forced_cut(force, seed):
+    """Without fs.keeper.begun_saves, seed 25 loads a mixture where a plain directory gives an error."""
+    found = simulate(JobScript(seed, force=force), "all")["new mount"]
+    assert not found.faults and found.loads != MIXTURE

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 DIRECTORY, TORN, UNREADABLE = "directory", "torn", "unreadable"
 LOG = "train.log"
+SWEEP = "trial_"  # begins the paths of other jobs
 HEAD_BYTES = 2000  # hold the text of any contents
 
 
