@@ -49,13 +49,16 @@ def run_trial(
     directory: Path, size_mib: int | None, rounds: int, seed: int | None
 ) -> TrialReport | None:
     """Returns the report in the first task only. Raises CkptfsError, KeyboardInterrupt."""
+    refusal = CkptfsError(f"{directory}: you may not write there; choose a directory of your own")
     if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
-        raise CkptfsError(f"{directory}: you may not write there; choose a directory of your own")
+        raise refusal
     place = find_place(allocation.own_variables(os.environ))
     try:
         with _deferred_signals() as check, joined(directory, place, check) as crew:
             report = Trial(crew, size_mib, seed).run(rounds)
     except (CkptfsError, OSError) as error:
+        if isinstance(error, PermissionError) and Path(error.filename or "/").parent == directory:
+            raise refusal from error  # a file server can refuse what the modes allow
         for cause in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)):
             if cause in str(error) and (isinstance(error, OSError) or "upload" in str(error)):
                 raise CkptfsError(f"{directory}: {cause}; {SPACE_REMEDY}") from error
