@@ -179,13 +179,8 @@ class _Divider:
 
     def divide(self) -> list[Burst]:
         large = list(filter(self._is_large, self._writes))
-        best = dict.fromkeys(write for write in large if is_best(write.key))
         rounds = self._rounds(large)
-        regular = self._rounds([one for one in large if one not in best]) if best else rounds
-        if slots := _in_turns(regular):
-            rounds = slots
-            for write in best:
-                min(slots, key=functools.partial(_distance_ns, write)).append(write)
+        rounds = self._turns_beside_best(large) or _in_turns(rounds) or rounds
         self._add_small_writes(rounds)
         saves = []
         for position, writes in enumerate(rounds):
@@ -272,6 +267,18 @@ class _Divider:
             if group:
                 by_checkpoint[group.name], last_of_series[group.series] = rounds[-1], write
         return [list(files.values()) for files in rounds if files]
+
+    def _turns_beside_best(self, large: list[Write]) -> list[list[Write]]:
+        """Returns the saves of a job that overwrites slots in turns, and adds a best.pt to some of them; or none."""
+        if not (best := [write for write in large if is_best(write.key)]):
+            return []
+        slots = _in_turns(self._rounds([write for write in large if not is_best(write.key)]))
+        for write in best if slots else ():
+            nearest = min(slots, key=functools.partial(_distance_ns, write))
+            if _distance_ns(write, nearest) >= MIN_TURN_NS:
+                return []  # it fills a pause, which may be one inside a save
+            nearest.append(write)
+        return slots
 
     def _next_steps(self, large: list[Write]) -> dict[Write, Write]:
         """Returns the predecessor of each file under an unknown name that has a higher step: 5/a0.pt after 4/a1.pt."""
@@ -516,7 +523,7 @@ def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:
 
 
 def _distance_ns(write: Write, others: list[Write]) -> int:
-    return min(abs(write.began_ns - other.began_ns) for other in others)
+    return min(max(write.began_ns - one.ended_ns, one.began_ns - write.ended_ns) for one in others)
 
 
 def _between_pauses(writes: list[Write], pause_ns: float) -> list[list[Write]]:

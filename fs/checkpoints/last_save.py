@@ -16,12 +16,13 @@ import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from fs.checkpoints.bursts import Burst
-from fs.checkpoints.comparison import ComparedSave, Facts
+from fs.checkpoints.bursts import Burst, under_final_names
+from fs.checkpoints.comparison import DUE_NS, ComparedSave, Facts
 from fs.checkpoints.completeness import covers, objection
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import is_result
+from fs.checkpoints.names import is_log, is_result
+from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.checkpoints.writes import Kind, Write, role_in_job
 
@@ -200,7 +201,12 @@ def _is_first_attempt(case: ComparedSave) -> bool:
     job, save, facts = case.job, case.save, case.facts
     if case.has_precedent or job.loaded or facts.numbered_keys:
         return False
-    if case.is_accepted or any(file.replaced_ns is not None for file in save.large):
+    if any(file.replaced_ns is not None for file in save.large):
+        return False
+    if any(file.ended_ns <= facts.accepted_ns for one in job.saves for file in one.large):
+        return False
+    writes = (write for writer in job.writers for write in writer.writes)
+    if any(one.kind is Kind.DELETE and one.role in save.large_roles for one in writes):
         return False
     keys = [file.key for file in save.large]
     # A pause can divide a first save. Once the job has repeated itself, a new name is an export.
@@ -216,25 +222,37 @@ def _since_loss(case: ComparedSave) -> list[Write]:
     """Returns the changes after the last instant at which all files of a save had a copy, with their checkpoint."""
     writes = [write for part in case.job.saves for write in part.writes]
     save = Burst(writes, case.save.large_roles)
-    files = (file for file in save.files.values() if not is_result(file.key))
-    lost = [file for file in files if file in case.facts.lost]
-    if not set(lost).intersection(save.large):
-        # The only weights that the run has must stay.
+    lost = [one for one in save.large if one in case.facts.lost and not case.job.is_best(one.key)]
+    if not lost:
         return []
-    cut_ns, keys = min(file.ended_ns for file in lost), [file.key for file in lost]
-    made = (one.key for one in save.writes if one.kind is Kind.DIRECTORY and "#" in one.role)
-    numbered = tuple(top for top in made if any(key.startswith(top) for key in keys))
-    checkpoints = case.checkpoints_of(keys)
+    began_ns, cut_ns = min(one.began_ns for one in lost), min(one.ended_ns for one in lost)
+    checkpoints = case.checkpoints_of(file.key for file in lost)
+    inside = {one for one in writes if checkpoints & case.checkpoints_of([one.key])}
+    before = [file for file in save.files.values() if file.ended_ns < cut_ns]
+    if weights := inside.intersection(before, save.large):
+        has_paused = began_ns - max(file.ended_ns for file in weights) > DUE_NS
+        if has_paused or any(is_tracker(file.key) for file in before):
+            # step_1/ may have been whole before step_1/fp16.pt was added.
+            return []
+    # state.json must not outlive all weights.
+    since_ns = cut_ns if {*before} & {*save.large} - inside else began_ns - DUE_NS
 
     def is_undone(write: Write) -> bool:
-        own = case.checkpoints_of([write.key])
-        if own & checkpoints or write.key.startswith(numbered) or write in lost:
+        if write in inside or write in case.facts.lost:
             return True
-        # final.pt has a copy, and step_1/ has none.
-        is_export = bool(checkpoints or numbered) and not own and write in save.large
-        return write.is_open or (write.ended_ns >= cut_ns and not is_export)
+        if write.kind is Kind.DIRECTORY:  # it leaves only with all its files
+            has_lost = any(file.key.startswith(write.key) for file in lost)
+            return has_lost and ("#" in write.role or write.ended_ns >= cut_ns)
+        if write.role in save.large_roles:
+            # final.pt has a copy, and step_1/ has none.
+            is_export = bool(checkpoints) and not case.checkpoints_of([write.key])
+            return write.is_open or (write.ended_ns >= cut_ns and not is_export)
+        return write.ended_ns >= since_ns and not (is_log(write.key) or is_result(write.key))
 
-    return list(filter(is_undone, save.writes))
+    others = under_final_names({write for one in case.job.writers for write in one.writes})
+    small = (one for one in others if one.kind is Kind.FILE and not one.is_data)
+    writes = [*writes, *(one for one in small if one.replaced_ns is None)]
+    return list(filter(is_undone, dict.fromkeys(writes)))
 
 
 # declared: a file ends each save

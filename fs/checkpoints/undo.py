@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst
@@ -93,7 +93,8 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     for write in decision.save.large:
         if all(_was_taken_over(one, scene) for one in (write, newest.get(write.key, write))):
             return UndoRefusal(f"another process has written {write.key} since", is_harmless=True)
-    earlier = _cuts_before(decision.save, [one for one in job.saves if one.began_ns < began_ns])
+    roles = decision.save.kind or set(decision.save.large_roles)
+    earlier = [save for save in job.saves if save.began_ns < began_ns and save.kind & roles]
     if all(job.is_best(write.key) for write in writes):
         # An older best.pt must not take last.pt back.
         earlier = []
@@ -115,16 +116,6 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
         except _Impossible as obstacle:
             obstacles.append(str(obstacle))
     return UndoRefusal(obstacles[0])
-
-
-def _cuts_before(save: Burst, earlier: list[Burst]) -> list[Burst]:
-    """Returns the saves to whose ends a job can return: those with like weights, and those that end as these do.
-
-    So slot_a/ counts between two slot_b/ if it has set `latest`, and an export does not.
-    """
-    roles = save.kind or set(save.large_roles)
-    endings = save.ending.union(*(one.ending for one in earlier if one.kind & roles))
-    return [one for one in earlier if one.kind & roles or one.ending & endings]
 
 
 def _was_taken_over(write: Write, scene: Scene) -> bool:
@@ -200,6 +191,9 @@ class _Undo:
         }
         self._dead_neighbours = [writer for writer in job.neighbours if writer.has_died]
         self._needed = self._find_needed()
+        self._later = [] if skipped else self._saves_since_base()
+        for save in self._later:
+            self._advance_to(save)
         self._restored: dict[str, SavedFile] = {}
         self._aside: dict[str, SavedFile] = {}
 
@@ -289,23 +283,38 @@ class _Undo:
             if not self._decision.is_new_name:
                 keys = {key for key in keys if role_in_job(key) in roles}
             needed = {key: self._scene.now.get(key) for key in keys}
-        elif save.kind.isdisjoint(self._decision.save.kind):
-            # After epoch_1/, the job has deleted step_4/ to make room for step_5/.
-            deleted = {one.ino for one in self._writes if one.kind is Kind.DELETE}
-            files = (file for one in self._scene.own for file in one.checkpoint.files)
-            needed = {
-                one.key: one for one in files if one.ino in deleted and one.mtime_ns < save.ended_ns
-            }
-        unknown = save.files.keys() - needed.keys() if save else ()
-        for write in save.writes if save else ():
-            if (key := write.key) in unknown and write.kind in (Kind.FILE, Kind.LINK):
+        return needed | (self._files_of(save, save.files.keys() - needed.keys()) if save else {})
+
+    def _files_of(self, save: Burst, keys: Container[str]) -> dict[str, SavedFile | None]:
+        files: dict[str, SavedFile | None] = {}
+        for write in save.writes:
+            if (key := write.key) in keys and write.kind in (Kind.FILE, Kind.LINK):
                 now = self._scene.now.get(key)
                 present = [now] if now is not None and not self._scene.is_lost(now) else []
                 versions = (*present, *self._versions.get(key, ()))
                 # Of a state.json that the save has written twice, only the first version may be kept.
-                first = None if write.is_data else needed.get(key)
-                needed[key] = next(filter(write.has_made, versions), first)
-        return needed
+                first = None if write.is_data else files.get(key)
+                files[key] = next(filter(write.has_made, versions), first)
+        return files
+
+    def _saves_since_base(self) -> list[Burst]:
+        """Returns the intact saves of other names that have ended as the base has: slot_a/ has set `latest` too."""
+        if (base := self._base.save) is None:
+            return []
+        until_ns = min((write.began_ns for write in self._writes), default=0)
+        later = (one for one in self._job.saves if base.ended_ns < one.ended_ns <= until_ns)
+        alike = (one for one in later if one.ending & base.ending)
+        return [one for one in alike if all(self._files_of(one, one.files).values())]
+
+    def _advance_to(self, save: Burst) -> None:
+        """Makes the end of a later save the state that returns."""
+        deletions = [write for write in save.writes if write.kind is Kind.DELETE]
+        if has_replaced := any(write.role in save.kind for write in deletions):
+            # base_4.pt has replaced base_1.pt and its deltas. After an export, a deletion may begin the next save.
+            for write in deletions:
+                self._needed.pop(write.key, None)
+        is_resumed_from = has_replaced or any(map(is_tracker, save.ending))
+        self._needed |= self._files_of(save, save.files if is_resumed_from else save.ending)
 
     def _has_replaced_unproven(self) -> bool:
         replaced_ns = {write.key: write.replaced_ns for write in reversed(self._writes)}
@@ -432,11 +441,12 @@ class _Undo:
             is_of_series=kept is not None,
         )
 
-    def _prominence(self, file: SavedFile) -> tuple[bool, bool, bool, int]:
+    def _prominence(self, file: SavedFile) -> tuple[bool, bool, bool, bool, int]:
         """Ranks the files by which a user may know the save that the job resumes from."""
         is_alike = role_in_job(file.key) == role_in_job(self._decision.key)
         return (
             not self._job.is_best(file.key),
+            any(file.key == one.key for save in self._later[-1:] for one in save.large),
             self._scene.group_of(file.key) is not None,
             is_alike,
             file.size,

@@ -6,6 +6,7 @@ Only those of this node: the truncations of other nodes do not show before their
 from __future__ import annotations
 
 import contextlib
+import itertools
 import stat
 from collections.abc import Callable
 
@@ -46,8 +47,15 @@ class ClosedVersions:
     def forget(self, is_pending: Callable[[str], bool]) -> None:
         self._by_ino = {ino: one for ino, one in self._by_ino.items() if is_pending(one.key)}
 
-    def add_to(self, changes: dict[str, Difference]) -> None:
-        """Replaces the versions in a snapshot that are being written."""
+    def add_to(self, changes: dict[str, Difference], *, has_save: bool) -> None:
+        """Replaces the versions in a snapshot that are being written.
+
+        Without a new save, a version needs a later file in the snapshot: state.json may have begun the next save.
+        """
+        is_unfinished = self._transfer.open_files.is_unfinished
+        newest = itertools.islice(reversed(changes.values()), MAX_FILES)
+        files = (one.new.attr for one in newest if one.new and one.size and not is_log(one.key))
+        cut_ns = max((one.mtime_ns for one in files if not is_unfinished(one.ino)), default=0)
         for ino, closed in self._by_ino.items():
             found = changes.get(closed.key)
             if found is None or found.new is None or found.new.attr.ino != ino:
@@ -55,5 +63,6 @@ class ClosedVersions:
             assert closed.new is not None
             is_newer = found.old is None or found.old.mtime_ns < closed.new.attr.mtime_ns
             has_same_mode = closed.new.attr.mode == found.new.attr.mode
-            if is_newer and has_same_mode and self._transfer.open_files.is_unfinished(ino):
+            is_in_cut = has_save or closed.new.attr.mtime_ns < cut_ns
+            if is_newer and has_same_mode and is_in_cut and is_unfinished(ino):
                 changes[closed.key] = found._replace(new=closed.new, number=RECORDED)

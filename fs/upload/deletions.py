@@ -3,7 +3,7 @@
 Invariants:
 - A deletion goes early if a published cut had it, and only the keeper has kept the object until then.
 - The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of
-  weights that were written beside it before its deletion. It then gets a spare key.
+  numbered weights that were written beside it before its deletion. It then gets a spare key.
 - While the store is full, old checkpoints go early, and what the job had deleted before it wrote the waiting files.
   Without ckptfs it would not have come to its later deletions: `gzip` fails, and leaves the original.
 - No object of a file that still has a name goes early.
@@ -71,7 +71,8 @@ class EarlyDeletions:
         async for found in in_slices(saved if spared else ()):
             new_bytes[role_in_job(found.key)] += found.size
             is_weights = may_hold_weights(found.key, found.size) and not is_best(found.key)
-            if found.new and is_weights and (place := book.locate(found.key)):
+            place = book.locate(found.key) if is_weights else None
+            if found.new and place and "#" in role_in_job(found.key.removeprefix(place.home)):
                 home_bytes[place.home] += found.size
                 mtime_ns = found.new.attr.mtime_ns
                 closed_ns[place.home] = min(closed_ns[place.home] or mtime_ns, mtime_ns)

@@ -89,7 +89,7 @@ class Round(Staging):
             )
             self._running = choice.running
             if not choice.is_forced:
-                publisher.closed.add_to(changes)
+                publisher.closed.add_to(changes, has_save=self._is_exact)
             if await publisher.safe.open_series(changes.values()):
                 return True
             await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)

@@ -164,7 +164,10 @@ class SaveSigns:
             times_s.append(min(rhythm.first_until_s(), rhythm.weights_s + MIN_PAUSE_S))
         first = pending if self._is_running else pending[:1]
         if not rhythm.saves and any(map(_may_begin_save, first)):
-            times_s.append(changed_s + min((changed_s - rhythm.began_s) / 2, self._settle_s))
+            # a unit that begins with step_1/ does not know for how long its job has trained
+            least_s = FIRST_S if pending[0].new and _may_begin_save(pending[0]) else 0.0
+            wait_s = max(least_s, (changed_s - rhythm.began_s) / 2)
+            times_s.append(changed_s + min(wait_s, self._settle_s))
         return max(times_s)
 
 

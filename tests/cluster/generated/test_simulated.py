@@ -8,17 +8,24 @@ from tests.cluster.generated.simulated import LOSSES, simulate
 
 pytestmark = pytest.mark.slow
 
-RARE_SEEDS = 1090, 1091, 1097, 1101  # slots, and a base with deltas
+RARE_SEEDS = 1090, 1091, 1097, 1101, 3094  # slots, deltas, a pause after the first mkdir
+FAULTS = {
+    ("all", 3041): "the keeper's target previous/ is uploaded after the cut that has deleted it",
+    ("one", 2049): "a new file outside of any save is lost, and gives EIO",
+}
 
 
 def case(loss, seed):
     marks = [] if seed == (13 if loss == "all" else 0) else [pytest.mark.long]
+    if reason := FAULTS.get((loss, seed)):
+        marks.append(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
     return pytest.param(loss, seed, marks=marks)
 
 
 @pytest.mark.parametrize(
     ("loss", "seed"),
-    [case(loss, n) for loss in LOSSES for n in (*range(40 if loss == "all" else 20), *RARE_SEEDS)],
+    [case(loss, n) for loss in LOSSES for n in (*range(40 if loss == "all" else 20), *RARE_SEEDS)]
+    + [case(*fault) for fault in FAULTS],
 )
 def test_failure_leaves_a_state_that_the_run_has_had(loss, seed):
     judgements = simulate(JobScript(seed), loss)

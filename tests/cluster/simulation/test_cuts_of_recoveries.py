@@ -46,8 +46,12 @@ STORIES = {
     "a second series of fixed names": torn(f"{STEP} last/model.pt last/optim.pt"),
     "the other slot": f"{SLOTS} | a/model.pt... !kill",
     "slots and a best model": f"{SLOTS.replace('90s', 'best.pt 90s')} {SLOTS.replace('=b', '=b best.pt')} | !kill",
-    "a base after its deltas": f"{STEP_AND_EPOCH} -step_3.pt 10s | step_5.pt... !kill",
+    "a base after its deltas": f"epoch_0.pt latest=epoch_0.pt 10s {STEP_AND_EPOCH}"
+    " -epoch_0.pt -step_3.pt 10s | step_5.pt... !kill",
     "room for a save after another kind": f"{STEP_AND_EPOCH} 10s | -step_3.pt step_5.pt... !kill",
+    "a best model in turn": f"{saves('last.pt 30s best.pt', pause_s=30)} last.pt 30s | best.pt... !kill",
+    "an export with a step file": f"{saves('step_#.pt optim.pt s.json', pause_s=30)}"
+    " export.pt s.json 30s | -step_3.pt -optim.pt step_4.pt... !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }

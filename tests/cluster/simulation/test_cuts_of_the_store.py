@@ -26,6 +26,8 @@ STORIES = {
     "deltas without a cut": f"{DELTAS.replace('70', '10')} epoch_4.pt -step_3.pt | 70s",
     "deltas before their base": f"{DELTAS} | -step_3.pt 70s",
     "deltas after a best model": f"{DELTAS} best.pt | -step_3.pt 70s",
+    "deltas after an export": f"{DELTAS} model.pt | -step_3.pt 70s",
+    "a step file that is open again": f"{saves('s.json 2s a.pt', pause_s=30)} | s.json 0.5s s.json... 20s",
     "another open file": f"1:features.h5... 20s {saves(STEP, [1])} |",
     "an open log": f"{saves(STEP)} 1:train.log... {saves(STEP, [4], 4)} |",
 }

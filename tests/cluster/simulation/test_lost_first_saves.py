@@ -15,7 +15,14 @@ STORIES = {
     "a checkpoint": ("step_1/model.pt", "step_1/optim.pt latest=step_1", ""),
     "a fixed name": ("", "last.tmp last.tmp>last.pt", ""),
     "a directory": ("", "now.tmp/model.pt now.tmp>now", ""),
-    "unknown names": ("v1/model.params", "v1/optim.params", ""),
+    "unknown names": ("", "v1/model.params v1/optim.params", ""),
+    "a step file before": ("state.json 1s", "model.pt", ""),
+    "a step file after": ("", "model.pt 3s state.json", ""),
+    "a later export": ("gpt2/step_1/model.pt 60s", "gpt2/final_model.pt", "gpt2/"),
+    "another kind": ("step_1/model.pt 60s", "epoch_1/model.pt", "step_1/"),
+    "a deleted predecessor": ("step_1.pt 60s", "epoch_1.pt -step_1.pt", "epoch_1.pt"),
+    "an addition": ("step_1/model.pt 60s", "step_1/model_fp16.pt", "step_1/"),
+    "a best model": ("exp1/last.pt", "exp1/best_model.pt", "exp1/"),
     "earlier weights": ("teacher.pt 30s", "step_1/model.pt", "teacher.pt"),
     "a job that has ended": ("", "step_1/model.pt !0", "step_1/"),
     "a job that has gone on": ("", "model.pt 700s", "model.pt"),
@@ -43,6 +50,9 @@ def test_only_a_lost_first_save_leaves_without_a_predecessor(name):
         writer.power_off()
         await cluster.sleep(4 * LEASE_S)
         assert await elected.listdir("run") == names.split()
+        for key in words[0].split():
+            if key.endswith(".pt") and key.startswith(tuple(names.split())):
+                assert await elected.read(f"run/{key}")
         if name == "two saves":
             assert any("cannot recover run/step_2.pt" in line for line in cluster.alarms)
 
