@@ -71,6 +71,18 @@ def read_on(site: JobSite, nodes: str, *options: str, step: int = 1) -> list[Tas
     return site.start_step(dict.fromkeys(nodes, READ), *options, step=step)
 
 
+@long
+def test_restart_says_that_a_first_save_was_lost_with_its_node(site):
+    site.config.write_text(f"replicas = 0\n{HOURLY.replace('every 1h', 'never')}")
+    save = 'cd "$CKPTFS_DIR"; mkdir step_1; echo 1 > step_1/w.pt; echo step_1 > latest\n'
+    has_seen = 'until [ -s "$CKPTFS_DIR/latest" ]; do sleep 0.1; done\n'
+    tasks = site.start_step({"a": has_seen + IDLE, "b": save + IDLE})
+    kill(until_ready(site, tasks))
+    listing = 'echo found $(ls "$CKPTFS_DIR") only'
+    output = finds(site.start_step(dict.fromkeys("ac", listing), step=1), "only")
+    assert "no earlier save is known; set aside" in output
+
+
 def etcd_of(task: Task) -> dict:
     return json.loads(next(task.node.run_dir.glob("job-*/agent.json")).read_text())
 
