@@ -84,7 +84,11 @@ class Burst:
 
 def saves_of(writes: Iterable[Write], group_of: GroupOf, loaded: Iterable[str] = ()) -> list[Burst]:
     """Returns the saves of a job, the oldest first. *loaded*: the keys of weights that it has read."""
-    return _Divider(under_final_names(writes), group_of, set(map(role_in_job, loaded))).divide()
+    final = under_final_names(writes := list(writes))
+    staged = {role_in_job(one.source) for one in final if one.source and one.is_data}
+    files = (one for one in writes if staged and one.kind is Kind.FILE)
+    staged_ns = max((one.began_ns for one in files if one.role in staged), default=0)
+    return _Divider(final, group_of, set(map(role_in_job, loaded)), staged_ns).divide()
 
 
 def count_saves(writes: Iterable[Write], group_of: GroupOf) -> int:
@@ -166,7 +170,12 @@ def _margin_ns(writes: Sequence[Write]) -> int:
 
 
 class _Divider:
-    def __init__(self, writes: list[Write], group_of: GroupOf, loaded_roles: set[str]) -> None:
+    """*staged_ns*: when the job has last begun weights under their usual temporary name."""
+
+    def __init__(
+        self, writes: list[Write], group_of: GroupOf, loaded_roles: set[str], staged_ns: int = 0
+    ) -> None:
+        self._staged_ns = staged_ns
         self._groups = {write.key: group_of(write.key) for write in writes}
         self._loaded_roles = loaded_roles
         self._large_roles = self._find_large_roles(writes)
@@ -392,6 +401,8 @@ class _Divider:
         for position, write in enumerate(tail):
             group, is_usual = self._groups[write.key], (write.kind, write.role) in usual
             if write.kind in (Kind.DELETE, Kind.MOVE):
+                # A second save has no usual opening yet: rm -r step_1, and then step_2.tmp/model.pt.
+                is_usual |= len(rounds) == 1 and write.began_ns < self._staged_ns
                 is_start = (
                     is_usual
                     and removes_first

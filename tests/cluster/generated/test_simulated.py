@@ -39,3 +39,14 @@ def test_a_new_mount_takes_back_the_half_save_of_a_forced_cut(force, seed):
     """Without fs.keeper.begun_saves, seed 25 loads a mixture where a plain directory gives an error."""
     found = simulate(JobScript(seed, force=force), "all")["new mount"]
     assert not found.faults and found.loads != MIXTURE
+
+
+UNLEARNED = pytest.mark.xfail(
+    reason="it deletes 100/ before that name is learned", strict=True, raises=AssertionError
+)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [*range(3000, 3008), pytest.param(3008, marks=UNLEARNED)])
+def test_a_killed_job_with_a_commit_resumes(seed):
+    assert not simulate(JobScript(seed, has_commit=True), "job")["mount"].faults

@@ -52,11 +52,21 @@ STORIES = {
     "a best model in turn": f"{saves('last.pt 30s best.pt', pause_s=30)} last.pt 30s | best.pt... !kill",
     "an export with a step file": f"{saves('step_#.pt optim.pt s.json', pause_s=30)}"
     " export.pt s.json 30s | -step_3.pt -optim.pt step_4.pt... !kill",
+    "a first rename of the directory": f"{saves('c/a.pt c/b.pt s.json', pause_s=30)}"
+    " export.pt s.json 30s | c>c.old c/a.pt... !kill",
+    "the newest of several is deleted first": f"{saves('step_#.pt latest=step_#.pt')}"
+    " epoch_1.pt latest=epoch_1.pt 10s | -step_3.pt step_5.pt... !kill",
+    "a second save under a temporary name": "w.pt.tmp w.pt.tmp>step_1.pt 90s | -step_1.pt +w.pt.tmp !kill",
+    "a deletion without a second save": "w.pt.tmp w.pt.tmp>step_1.pt 90s -step_1.pt | +x.pt.tmp !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
 FAULTS = {
-    "in turn, other names": pytest.mark.xfail(strict=True, reason="they look like three jobs")
+    "in turn, other names": pytest.mark.xfail(strict=True, reason="they look like three jobs"),
+    "a first rename of the directory": pytest.mark.xfail(strict=True, reason="the torn file stays"),
+    "the newest of several is deleted first": pytest.mark.xfail(
+        strict=True, reason="the keeper turns to step_2.pt"
+    ),
 }
 
 

@@ -28,6 +28,7 @@ STORIES = {
     "a job that has gone on": ("", "model.pt 700s", "model.pt"),
     "two saves": ("", "step_1.pt 10s step_2.pt", "step_1.pt step_2.pt"),
     "a conversion": ("in/a.pt !0 5s <in/a.pt", "model.pt", "in/ model.pt"),
+    "a job that fine-tunes": ("in/a.pt !0 5s <in/a.pt", "step_1/model.pt", "in/"),
     "data": ("", "shard_1.bin", "shard_1.bin"),
 }
 
@@ -43,7 +44,11 @@ async def start(cluster, copied, uncopied):
 
 
 @pytest.mark.parametrize("name", mostly_long(STORIES, "a checkpoint", "two saves", "data"))
-def test_only_a_lost_first_save_leaves_without_a_predecessor(name):
+def test_only_a_lost_first_save_leaves_without_a_predecessor(request, name):
+    if name == "a job that fine-tunes":
+        reason = "it looks like a job that has resumed, so its save gives EIO"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+
     async def story(cluster):
         *words, names = STORIES[name]
         elected, writer = await start(cluster, *words)
