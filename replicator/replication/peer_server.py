@@ -82,6 +82,10 @@ async def _refuse_command(message: messages.RunCommand) -> bytes | None:
     return None
 
 
+async def _no_pause() -> None:
+    """Cannot be cancelled, so the hashing begins also if the time for an answer is over."""
+
+
 async def _refuse_question(question: messages.Question) -> object:
     raise Refused("this node answers no questions")
 
@@ -114,7 +118,7 @@ class PeerServer:
         on_question: Callable[[messages.Question], Awaitable[object]] = _refuse_question,
         knows: Callable[[str, type[messages.Message]], bool] = lambda node, kind: True,
         is_replicating: Callable[[str, int], bool] = lambda node, ino: True,
-        wait_for_save: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        wait_for_save: Callable[[], Awaitable[None]] = _no_pause,
     ) -> None:
         self.wait_for_save = wait_for_save
         self._is_replicating = is_replicating
