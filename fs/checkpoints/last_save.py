@@ -197,9 +197,10 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
 
 
 def _is_first_attempt(case: ComparedSave) -> bool:
-    """Returns whether a job has died with the first save of its run, before that had its copies."""
+    """Returns whether a job has died before it has repeated a save, in a run that it has begun."""
     job, save, facts = case.job, case.save, case.facts
-    if case.has_precedent or job.loaded or facts.numbered_keys:
+    own = {key for one in job.saves for key in one.files}
+    if case.has_precedent or job.loaded or not own.issuperset(facts.numbered_keys):
         return False
     if any(file.replaced_ns is not None for file in save.large):
         return False

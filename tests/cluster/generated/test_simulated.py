@@ -25,7 +25,7 @@ def case(loss, seed):
 @pytest.mark.parametrize(
     ("loss", "seed"),
     [case(loss, n) for loss in LOSSES for n in (*range(40 if loss == "all" else 20), *RARE_SEEDS)]
-    + [case(*fault) for fault in FAULTS],
+    + [case(*one) for one in (*FAULTS, ("one", 4010))],
 )
 def test_failure_leaves_a_state_that_the_run_has_had(loss, seed):
     judgements = simulate(JobScript(seed), loss)
