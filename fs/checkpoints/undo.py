@@ -191,7 +191,8 @@ class _Undo:
         }
         self._dead_neighbours = [writer for writer in job.neighbours if writer.has_died]
         self._needed = self._find_needed()
-        self._later = [] if skipped else self._saves_since_base()
+        self._skipped = skipped
+        self._later = [] if skipped or base.save is None else self._saves_since(base.save)
         for save in self._later:
             self._advance_to(save)
         self._restored: dict[str, SavedFile] = {}
@@ -199,6 +200,10 @@ class _Undo:
 
     def plan(self) -> Restoration | UndoRefusal:
         """Raises _Impossible."""
+        for save in [] if self._is_loss else self._skipped[-1:]:
+            if any(is_tracker(key) for one in self._saves_since(save) for key in one.ending):
+                # slot_a/ must not go back by two saves while `latest` names the whole slot_b/.
+                raise _Impossible("a later save of other names is complete")
         changes: dict[str, list[Write]] = {}
         for write in self._writes:
             if write.kind in (Kind.FILE, Kind.LINK) or (
@@ -297,11 +302,9 @@ class _Undo:
                 files[key] = next(filter(write.has_made, versions), first)
         return files
 
-    def _saves_since_base(self) -> list[Burst]:
+    def _saves_since(self, base: Burst) -> list[Burst]:
         """Returns the intact saves of other names that have ended as the base has: slot_a/ has set `latest` too."""
-        if (base := self._base.save) is None:
-            return []
-        until_ns = min((write.began_ns for write in self._writes), default=0)
+        until_ns = min((write.began_ns for write in self._decision.writes), default=0)
         later = (one for one in self._job.saves if base.ended_ns < one.ended_ns <= until_ns)
         alike = (one for one in later if one.ending & base.ending)
         return [one for one in alike if all(self._files_of(one, one.files).values())]
