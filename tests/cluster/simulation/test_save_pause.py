@@ -97,3 +97,25 @@ def test_readers_and_small_files_do_not_wait():
         assert is_equal
 
     run(story)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="any growing file counts as a save")
+def test_a_growing_cache_of_data_does_not_delay_a_checkpoint():
+    async def story(cluster):
+        cluster.has_spare_cores = False
+        _, node = await cluster.add(), await cluster.add()
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
+        cache = await node.open("cache.arrow")
+
+        async def fill():
+            for _ in range(15):
+                node.append(cache, bytes(2 << 20))
+                await trio.sleep(0.1)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fill)
+            await node.write("run/last.pt", bytes(2 << 20))
+            return await node.ask("wait", "run", until="replicated", timeout_s=1.0)
+
+    assert not run(story).timed_out
