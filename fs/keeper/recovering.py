@@ -317,13 +317,14 @@ class Recoverer:
             for one in writer.writes
             if one.kind in (Kind.MOVE, Kind.DELETE)
         )
-        replaces_home = any((one.source or one.key) in record.homes for one in removals)
+        removed = {one.source or one.key for one in removals}
+        replaces_home = not removed.isdisjoint(record.homes)
         kept = []
         for checkpoint in sorted(known, key=lambda one: -one.saved_ns):
             companions = record.companions.get(checkpoint.saved_ns, ())
-            if self._can_return(series, checkpoint, replaces_home=replaces_home) and not any(
-                self._is_taken(one) for one in companions if one.key.endswith("/")
-            ):
+            if self._can_return(
+                series, checkpoint, removed, replaces_home=replaces_home
+            ) and not any(self._is_taken(one) for one in companions if one.key.endswith("/")):
                 lost = [file.key for file in companions if not reviewer.has_copy(file)]
                 kept.append(Kept(checkpoint, list(filter(reviewer.has_copy, companions)), lost))
         return kept
@@ -384,9 +385,17 @@ class Recoverer:
         return self._store.is_in_doubt(file)
 
     def _can_return(
-        self, series: KeptSeries, checkpoint: WholeSave, *, replaces_home: bool
+        self,
+        series: KeptSeries,
+        checkpoint: WholeSave,
+        removed: Container[str] = (),
+        *,
+        replaces_home: bool,
     ) -> bool:
-        """Returns whether a checkpoint has a copy, and a user has neither removed its run nor moved it elsewhere."""
+        """Returns whether a checkpoint has a copy, and a user has neither removed its run nor moved it elsewhere.
+
+        *removed*: the keys that its job has removed.
+        """
         place = self._book.locate(checkpoint.files[0].key) if checkpoint.files else None
         if place is None or not self._reviewer.can_copy(checkpoint):
             return False
@@ -399,6 +408,10 @@ class Recoverer:
         if not missing and (replaces_home or not habit.names):
             return True
         run = directory_of(place.home) if series.record.is_fixed and replaces_home else place.home
+        if series.record.is_fixed and run in removed and "#" in role_in_job(run.split("/")[-2]):
+            run = directory_of(
+                run
+            )  # 100/ above 100/actor/ is a save, whose name is not learned yet
         then = next((each for each in checkpoint.directories if each.key == run), None)
         now = self._names.find(run) if run else None
         if then is not None and (now is None or (then.ino and now.ino != then.ino)):
