@@ -11,14 +11,16 @@ Invariants:
 
 from __future__ import annotations
 
+import posixpath
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from fs.checkpoints.names import is_best, is_log
 from fs.checkpoints.records import may_hold_weights
-from fs.checkpoints.writes import role_in_job
+from fs.checkpoints.writes import Write, role_in_job
 from fs.keeper.book import KeptSeries
+from fs.keeper.writers import KnownWriters
 from fs.metadata.object_table import StoredObject
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -30,6 +32,20 @@ from fs.upload.scheduler import KEPT, Schedule
 
 ALIKE = 0.99  # of the size of a save
 ReplacedObjects = Mapping[KeptSeries, list[StoredObject]]
+
+
+def follows_successor(writers: KnownWriters, deletion: Write, saved_ns: int, size: int) -> bool:
+    """Returns whether a process had saved weights of that size again before it deleted a file. An export is no save."""
+    deleter, (home, name) = writers.get(deletion.writer), posixpath.split(deletion.key)
+    return deleter is not None and any(
+        posixpath.basename(one.key) == name
+        or (posixpath.dirname(one.key) == home and "#" in posixpath.basename(one.role))
+        for one in deleter.writes
+        if saved_ns < one.began_ns < deletion.began_ns
+        and one.is_data
+        and one.size >= ALIKE * size
+        and not is_best(one.key)
+    )
 
 
 class EarlyDeletions:
@@ -92,8 +108,12 @@ class EarlyDeletions:
             # The job has written base_4.pt, and then deleted delta_3.pt.
             deletion = book.writers.deletion_of(self._transfer.index.node_ids.ino(rows[0].ino))
             is_superseded = deletion is not None and any(
-                rows[0].mtime_ns < closed_ns[home] < deletion.began_ns
+                rows[0].mtime_ns < closed_ns[home]
                 and home_bytes[home] >= ALIKE * old_bytes.total()
+                and (
+                    closed_ns[home] < deletion.began_ns
+                    or follows_successor(book.writers, deletion, rows[0].mtime_ns, rows[0].size)
+                )
                 for home in series.record.homes
             )
             if is_alike or is_superseded:

@@ -81,7 +81,7 @@ class Round(Staging):
                 return True
             if (choice := await self._wait_for_cut()) is None:
                 return True
-            self._began_s = trio.current_time()
+            self._began_s, cut_ns = trio.current_time(), self._transfer.now_ns()
             changes = dict(publisher.differences.units.get(self._unit, {}))
             spared = publisher.deletions.spared_in(self._unit)
             self._is_exact = not choice.is_forced and any(
@@ -109,6 +109,8 @@ class Round(Staging):
                         raise SnapshotOutdated
                     await self._save_kept(plan.uploads)
                     await Switch(publisher, self, self._unit, replaced).run(plan)
+                    if saved:
+                        publisher.safe.note_cut(self._unit, cut_ns)
             publisher.cuts.note_published(self._unit, choice)
             publisher.deletions.note_published(self._unit, spared, replaced)
             if self._checkpoints:

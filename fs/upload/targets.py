@@ -1,7 +1,8 @@
 """Adds the targets of the object store to the snapshots of rounds, and says when they are uploaded.
 
 Invariants:
-- A target is uploaded as it was saved, whatever has happened to its names since.
+- A target is uploaded as it was saved, whatever has happened to its names since, unless a cut has passed it: the job
+  had saved again, and then deleted it.
 - No object is replaced by an older version of a target.
 - A deleted target is uploaded with its directories, and never to a place where more users could read it.
 """
@@ -20,6 +21,7 @@ from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction
 from fs.upload.context import TransferContext
+from fs.upload.deletions import follows_successor
 from fs.upload.differences import RECORDED, Difference, Version
 from fs.upload.followers import Followers
 from fs.upload.plan import is_private_directory
@@ -36,6 +38,9 @@ class StoreTargets:
         self._node_ids = transfer.index.node_ids
         self._schedule = schedule
         self._differences = schedule.differences
+        self._passed: set[SavedFile] = (
+            set()
+        )  # the largest file of each target that a cut has passed
 
     # single files
 
@@ -113,6 +118,8 @@ class StoreTargets:
         def can_send(file: SavedFile) -> bool:
             if self._is_in_place(file):
                 return True
+            if self._passed and file in self._passed:
+                return False
             if self._is_overtaken(file):
                 return not file.has_bytes or file.key in carried or bool(self.objects_of(file))
             problem = self._transfer.caller.troubles.get(file.key)
@@ -226,6 +233,19 @@ class StoreTargets:
                 entries = {group.entry for group in await self._groups_of(target)}
                 for pointer in pointers:
                     self._add(changes, pointer, tuple(sorted(entries)))
+
+    def note_cut(self, unit: str, at_ns: int) -> None:
+        """Gives up the targets that a published cut with a whole save has passed."""
+        writers = self._schedule.book.writers
+        files = {target.largest(): target for target in self._targets() if target.files}
+        self._passed.intersection_update(files)
+        for file, target in files.items():
+            deletion = writers.deletion_of(file.ino)
+            if deletion is None or deletion.began_ns > at_ns or self._has_name(file):
+                continue
+            is_of_unit = self._differences.unit_of(file.key) == unit
+            if is_of_unit and follows_successor(writers, deletion, target.saved_ns, file.size):
+                self._passed.add(file)
 
     def _is_in(self, changes: Mapping[str, Difference], file: SavedFile) -> bool:
         if (found := changes.get(file.key)) is None:

@@ -10,7 +10,6 @@ pytestmark = pytest.mark.slow
 
 RARE_SEEDS = 1090, 1091, 1097, 1101, 3094  # slots, deltas, a pause after the first mkdir
 FAULTS = {
-    ("all", 3041): "the keeper's target previous/ is uploaded after the cut that has deleted it",
     ("one", 2049): "a new file outside of any save is lost, and gives EIO",
 }
 
@@ -25,7 +24,7 @@ def case(loss, seed):
 @pytest.mark.parametrize(
     ("loss", "seed"),
     [case(loss, n) for loss in LOSSES for n in (*range(40 if loss == "all" else 20), *RARE_SEEDS)]
-    + [case(*one) for one in (*FAULTS, ("one", 4010))],
+    + [case(*one) for one in (*FAULTS, ("one", 4010), ("all", 3041))],
 )
 def test_failure_leaves_a_state_that_the_run_has_had(loss, seed):
     judgements = simulate(JobScript(seed), loss)
@@ -41,12 +40,7 @@ def test_a_new_mount_takes_back_the_half_save_of_a_forced_cut(force, seed):
     assert not found.faults and found.loads != MIXTURE
 
 
-UNLEARNED = pytest.mark.xfail(
-    reason="it deletes 100/ before that name is learned", strict=True, raises=AssertionError
-)
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [*range(3000, 3008), pytest.param(3008, marks=UNLEARNED)])
+@pytest.mark.parametrize("seed", range(3000, 3009))
 def test_a_killed_job_with_a_commit_resumes(seed):
     assert not simulate(JobScript(seed, has_commit=True), "job")["mount"].faults

@@ -47,11 +47,7 @@ def of_run(files):
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_the_store_gets_a_save_when_it_has_ended(request, name):
-    if name == "deltas without a cut":
-        reason = "the keeper's target is uploaded after the cut that has deleted it"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
+def test_the_store_gets_a_save_when_it_has_ended(name):
     async def story(cluster):
         job = Story(cluster, await cluster.add())
         await job.play(STORIES[name])
