@@ -24,8 +24,34 @@ def _count(option: str, default: int, text: str, least: int = 1) -> Callable[[An
     return click.option(option, default=default, show_default=True, type=kind, help=text)
 
 
-@click.command(short_help="Measure whether ckptfs is worth it here.")
+class _DirectoryFirst(click.Command):
+    """Lists the few options for a plain directory apart from the many others."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, is_common in (
+            ("Options", True),
+            ("Only for a mount, --durable or --cluster", False),
+        ):
+            records = (
+                option.get_help_record(ctx)
+                for option in self.get_params(ctx)
+                if (option.name in (*FOR_DIRECTORIES, "help")) == is_common
+            )
+            with formatter.section(title):
+                formatter.write_dl(list(filter(None, records)))
+
+
+@click.command(cls=_DirectoryFirst, short_help="Measure whether ckptfs is worth it here.")
 @click.argument("mountpoint", metavar="[DIR]", required=False, type=click.Path(readable=False))
+@click.option(
+    "--size-mib",
+    type=click.IntRange(min=1),
+    help="Size of the whole checkpoint (default: 1024 for each node), or of the test file (on a mount 512; with "
+    "--durable or --cluster 1024).",
+)
+@_count("--rounds", 5, "Measured rounds (plus one warm-up round).")
+@click.option("--seed", type=int, help="Random seed, to repeat the order of measurements.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, with every sample.")
 @click.option("--durable", help="Compare a temporary mount on s3://BUCKET/PREFIX with boto3.")
 @click.option("--cluster", help="Measure two temporary nodes that use etcd://HOST:PORT.")
 @click.option(
@@ -45,13 +71,6 @@ def _count(option: str, default: int, text: str, least: int = 1) -> Callable[[An
     type=click.Path(exists=True, file_okay=False),
     help="On a mount: measure this directory too (repeatable).",
 )
-@click.option(
-    "--size-mib",
-    type=click.IntRange(min=1),
-    help="Size of the whole checkpoint (default: 1024 for each node), or of the test file (on a mount 512; with "
-    "--durable or --cluster 1024).",
-)
-@_count("--rounds", 5, "Measured rounds (plus one warm-up round).")
 @_count("--operations", 500, "Metadata operations per round.")
 @click.option("--entries", default=10_000, show_default=True, help="Files in the listed directory.")
 @_count("--restarts", 0, "Kill and restart the worker this often, and measure the pauses.", 0)
@@ -60,14 +79,11 @@ def _count(option: str, default: int, text: str, least: int = 1) -> Callable[[An
 @click.option("--baseline/--no-baseline", help="Also measure a minimal pyfuse3 filesystem.")
 @click.option("--torch-python", help="Python interpreter that has torch (default: this one).")
 @click.option("--no-torch", is_flag=True, help="Skip torch.save and torch.load.")
-@click.option("--seed", type=int, help="Random seed, to repeat the order of measurements.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, with every sample.")
 @click.pass_context
 def bench(context: click.Context, /, as_json: bool, **options: Any) -> None:
     """Save and load a checkpoint in DIR, without and with `ckptfs run --over`, and say whether ckptfs is worth it.
 
-    It needs no root and no torch, and removes its files. Under srun or mpirun, each task saves an equal part. Of the
-    options, it takes --size-mib, --rounds, --seed and --json.
+    It needs no root and no torch, and removes its files. Under srun or mpirun, each task saves an equal part.
 
     If DIR is a mount, compare it with its raw arena and with /dev/shm instead. --durable and --cluster measure your
     store or etcd, with temporary mounts on this machine. They use a random prefix or cluster name, and delete their

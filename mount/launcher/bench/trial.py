@@ -52,6 +52,7 @@ def run_trial(
     refusal = CkptfsError(f"{directory}: you may not write there; choose a directory of your own")
     if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
         raise refusal
+    _leave_interactive_step()
     place = find_place(allocation.own_variables(os.environ))
     try:
         with _deferred_signals() as check, joined(directory, place, check) as crew:
@@ -64,6 +65,14 @@ def run_trial(
                 raise CkptfsError(f"{directory}: {cause}; {SPACE_REMEDY}") from error
         raise
     return report if place.rank == 0 else None
+
+
+def _leave_interactive_step() -> None:
+    """Forgets the other tasks of `srun -n 8 --pty bash`: they do not run a command that is typed into that shell."""
+    # a shell with job control gives each command its own process group
+    if "SLURM_PTY_PORT" in os.environ and os.isatty(0) and os.getpgrp() != os.getsid(0):
+        for name in ("SLURM_STEP_ID", "PMI_RANK"):
+            os.environ.pop(name, None)
 
 
 @contextlib.contextmanager
@@ -116,7 +125,14 @@ class Trial:
         try:
             mounts = crew.gather(job.ask("describe"))
             start_s = time.monotonic() - began_s
-            self._measure(job, rounds)
+            memory = memory_for(
+                self._shard_bytes * max(self._neighbours),
+                replicas=min(mounts[0]["replicas"], self._nodes - 1),
+                room_bytes=min(mount["room_bytes"] for mount in mounts),
+            )
+            # otherwise no time could change the verdict, and the overflow would need more quota
+            if memory.holds_a_save:
+                self._measure(job, rounds)
             notes = sorted({line for lines in crew.gather(job.warnings()) for line in lines})
         except BaseException:
             crew.stop()
@@ -127,11 +143,6 @@ class Trial:
         ending_s = time.monotonic()
         job.close(is_hurried=False)
         self._rows[START].samples[MOUNT] = [start_s + time.monotonic() - ending_s]
-        memory = memory_for(
-            self._shard_bytes * max(self._neighbours),
-            replicas=min(mounts[0]["replicas"], self._nodes - 1),
-            room_bytes=min(mount["room_bytes"] for mount in mounts),
-        )
         settings = {
             "directory": str(crew.path.parent),
             "size": f"{self._size_bytes >> 20} MiB",
@@ -142,8 +153,14 @@ class Trial:
             "seed": str(self._seed),
             "took": f"{time.monotonic() - began_s:.0f} s",
         }
-        cost_s = start_cost_s(self._rows[START], self._rows[COLD_LOAD])
-        verdict = judge(self._rows[SAVE], self._rows[SYNCED_SAVE], memory, start_s=cost_s)
+        verdict = judge(
+            self._rows[SAVE],
+            self._rows[SYNCED_SAVE],
+            memory,
+            size_mib=self._size_bytes >> 20,
+            start_s=start_cost_s(self._rows[START], self._rows[COLD_LOAD]),
+            stored_s=self._rows[STORED].median(MOUNT) or 0,
+        )
         rows = list(self._rows.values())
         return TrialReport(describe_machine(), settings, rows, notes, memory, verdict)
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import random
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from click.testing import CliRunner
 
 from fs.errors import CkptfsError
 from fs.storage.directory.listing import SCRATCH
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import Owned, Owner, Ownership
 from mount.cli.bench.report import MOUNT, Row
+from mount.cli.main import cli
 from mount.launcher.bench import crew
 from mount.launcher.bench.shard import BenchShard
 from mount.launcher.bench.verdict import BARE, judge, memory_for
@@ -31,13 +34,27 @@ ALONE = crew.find_place({})
         (20, 21, 18, 500, "no", "at most 3.00 s"),
         (0.5, 0.6, 0.1, 500, "no", "--size-mib"),
         (1, 1, 2, 500, "no", "at least as fast"),
+        (1, 1, 2, 500, "no", "give your size"),
+        (0.75, 0.75, 0.25, 500, "no", "speeds, it would pay from about --size-mib 2000"),
+        (0.1, 0.5, 0.25, 500, "no", "with fsync, it would pay from about --size-mib 4000"),
+        (20, 21, 18, 500, "no", "1% of the time if you save every 300.0 s"),
+        (3, 3, 1, 500, "yes", "by 4 saves); uploads keep up with one save every 30.0 s"),
     ],
 )
 def test_verdict(bare_s, synced_s, mount_s, room, expected, words):
     rows = (Row("", "s", False, {BARE: [s, s, 999], MOUNT: [mount_s]}) for s in (bare_s, synced_s))
-    verdict = judge(*rows, memory_for(100, replicas=1, room_bytes=room), start_s=7)
+    verdict = judge(
+        *rows, memory_for(100, replicas=1, room_bytes=room), size_mib=1000, start_s=7, stored_s=30
+    )
     assert verdict.worth_it == expected and words in verdict.text
     assert verdict.text.startswith("not worth it here") == (expected == "no")
+    assert ("--size-mib" in verdict.text) == (synced_s - mount_s < 1)
+
+
+def test_help_begins_with_the_options_for_a_directory():
+    _, own, others = re.split(r"(?m)^O.*:$", CliRunner().invoke(cli, ["bench", "--help"]).output)
+    assert re.findall(r"(?m)^  --(\S+)", own) == ["size-mib", "rounds", "seed", "json"]
+    assert "--entries" in others
 
 
 def test_tasks_of_any_distribution_make_one_whole():
