@@ -26,6 +26,8 @@ trap 'cd /; rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM HUP PIPE
 cd "$work"
 mkdir without with
+# The rules of the user's own job do not fit this one, and no other task of `srun -n 8 --pty bash` joins it.
+unset CKPTFS_CONFIG SLURM_PROCID
 
 cat >train.py <<'JOB'
 """Trains for 400 steps, and overwrites its checkpoint every 100. It knows nothing of ckptfs."""

@@ -150,6 +150,9 @@ def check_memory() -> list[DoctorFinding]:
     if _is_user():
         base = run_dir.base_dir(namespaces.true_identity().uid)
         tmpfs = next(filter(os.path.isdir, (base, *base.parents)))
+        if not os.access(tmpfs, os.W_OK | os.X_OK):
+            advice = "set CKPTFS_RUN_DIR to a directory of your own on a tmpfs"
+            return [fail("memory", f"{base}: you may not write there", advice)]
         space = user_space(tmpfs)
         free_bytes = space.free_bytes if space.total_bytes else meminfo["MemTotal"]
         room = doctor_rules.judge_job_memory(*sizes, str(tmpfs), free_bytes)
@@ -164,6 +167,12 @@ def check_memory() -> list[DoctorFinding]:
     ]
 
 
+def _used_bytes(arena: Path) -> int:
+    if os.path.ismount(arena):
+        return shutil.disk_usage(arena).used
+    return sum(path.lstat().st_blocks * 512 for path in arena.glob("data/*"))
+
+
 def check_leftovers() -> list[DoctorFinding]:
     """Finds mounts whose supervisor has died, and memory that unmounted filesystems still use."""
     findings = []
@@ -175,13 +184,14 @@ def check_leftovers() -> list[DoctorFinding]:
             findings.append(warn("leftovers", f"{entry.target}: a dead mount", advice))
     for run in run_dir.all_run_dirs():
         if run.has_data() and run.state() == "unmounted":
-            used = shutil.disk_usage(run.arena).used if os.path.ismount(run.arena) else 0
             target = run.mountpoint() or "MOUNTPOINT"
             advice = (
                 f"to get its files back: ckptfs mount {target} --name {run.name}; "
                 f"to free the memory: ckptfs umount {run.name} --discard"
             )
-            found = f"{run.path}: not mounted, but its files still use {size_text(used)} of RAM"
+            if run.is_of_job():
+                advice = "to upload and free them, repeat that job's `ckptfs run` on all its nodes; `-- true` is enough"
+            found = f"{run.path}: not mounted, but its files still use {size_text(_used_bytes(run.arena))} of RAM"
             if on_disk := disk_dir.used_bytes(run.path):
                 found += f" and {size_text(on_disk)} of its disk"
             findings.append(warn("leftovers", found, advice))
@@ -209,6 +219,10 @@ def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
     if mounts.is_dead(mountpoint):
         advice = f"to replace it and get its files back: ckptfs mount {mountpoint}"
         return [warn(name, f"{mountpoint}: a dead mount", advice)]
+    if _is_user() and not os.path.lexists(mountpoint):
+        parent = Path(mountpoint).parent
+        if os.path.isdir(parent) and os.access(parent, os.W_OK | os.X_OK):
+            return [ok(name, f"{mountpoint}: `ckptfs run --over` will create it")]
     if not os.path.isdir(mountpoint):
         return [fail(name, f"{mountpoint}: not a directory", f"mkdir -p {mountpoint}")]
     entry = mounts.mount_at(os.path.realpath(mountpoint))
@@ -245,6 +259,15 @@ def _settings_to_check(given: Settings | None, mountpoint: str | None) -> Settin
             if mountpoint is not None:
                 settings = active.read(run_dir.find(mountpoint)).settings
     return settings
+
+
+def check_variables() -> list[DoctorFinding]:
+    """Checks the settings in the environment, which each new mount reads."""
+    try:
+        loader.load_all(None, {})
+    except CkptfsError as error:
+        return [fail("settings", str(error), "correct it, or unset its CKPTFS_ variable")]
+    return []
 
 
 def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorFinding]:
@@ -370,7 +393,7 @@ def doctor(
     # the other checks use the libraries
     if all(finding.level != "fail" for finding in findings):
         findings = run_checks(mountpoint) + findings + check_etcd_program(settings)
-        findings += check_stores(given, mountpoint)
+        findings += check_stores(given, mountpoint) if settings else check_variables()
     if disk := disk or (settings.disk if settings else ""):
         findings += check_disk(os.path.abspath(disk))
     verdict = doctor_rules.verdict_of(findings)

@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 from collections.abc import Sequence
+from pathlib import Path
 
 import click
 
@@ -45,6 +46,17 @@ def tool_warnings(command: Sequence[str]) -> list[str]:
         for call, warning in _TOOLS.items()
         if re.search(rf"^[^#\n]*(?<![\w.=-]){call}", text, re.MULTILINE)
     ]
+
+
+def tilde_warnings(command: Sequence[str], directory: Path) -> list[str]:
+    """Warns if a command gets the covered directory as ~/run. Unlike --over, most programs do not expand it."""
+    for word in command:
+        if not (path := word.rpartition("=")[2]).startswith("~/"):
+            continue
+        if Path(os.path.realpath(os.path.expanduser(path))).is_relative_to(directory):
+            cause = "unless the command expands the ~ itself, it uses a folder named ~ instead"
+            return [f"{word}: {cause}; write $HOME"]
+    return []
 
 
 def _script_at(path: str) -> str:

@@ -22,6 +22,7 @@ BENCH = "env STARTED_FOR=$PWD ckptfs bench . --size-mib 12"
 PIDS = "$(grep -lszxF STARTED_FOR=$PWD /proc/[0-9]*/environ | cut -d/ -f3)"  # all that BENCH starts
 # prints all that is left, once the processes have ended
 LEFT = f'while [ -n "{PIDS}" ]; do sleep .1; done; ls -A; find /dev/shm -type f'
+PTY = "SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_NTASKS=2 SLURM_PROCID=0 SLURM_PTY_PORT=1"
 AWAIT = 'await() { until grep -qs "$1" ../mnt/err; do sleep .05; done; }\n'
 
 
@@ -134,7 +135,19 @@ def test_jobs_in_the_directory_do_not_notice_it(account):
 @long
 def test_save_that_exceeds_the_ram_is_not_worth_it(account):
     line = f"CKPTFS_SIZE=64MiB {MAPPED_ROOT} ckptfs bench . --size-mib 80 --rounds 1; {LEFT}"
-    assert "not worth it here: a save does not fit" in account.run(line).splitlines()[-1]
+    output = account.run(line)
+    assert "not worth it here: a save does not fit" in output.splitlines()[-1]
+    assert "warm-up" not in output and "median" not in output
+
+
+@long
+@pytest.mark.parametrize(("shell", "tasks"), [("sh -m", 1), ("sh", 2)], ids=["typed", "launched"])
+def test_command_typed_into_an_interactive_step_runs_alone(account, shell, tasks):
+    other = f"SLURM_PROCID=1 {BENCH} --rounds 1 &" * (tasks - 1)
+    line = f"export {PTY}; {other} script -qec 'exec {shell} ../job' /dev/null < /dev/null; wait"
+    report = "../mnt/out"
+    account.run(line, f"{BENCH} --rounds 1 --json > {report}; true")
+    assert json.loads((account.store / report).read_text())["settings"]["tasks"] == str(tasks)
 
 
 @long
@@ -149,8 +162,8 @@ def test_mount_of_a_job_is_not_compared_with_itself(account):
 
 
 def test_doctor_in_a_job_warns_of_nothing_that_needs_root(account):
-    line = f"HOME=$PWD {RUN} --over=~/run -- sh -c 'ckptfs doctor run > run/said'"
-    account.run(line)
+    line = f"HOME=$PWD {RUN} --over=~/run -- sh -c 'ckptfs doctor run > run/said' --data=~/data --out=~/run"
+    assert "warning: --out=~/run: unless the command expands" in account.run(line)
     lines = (account.store / "run/said").read_text().splitlines()
     warned = {line.split()[1] for line in lines if line.startswith("warn")}
     assert warned <= {"swap", "etcd", "logout"}  # these depend on the machine
@@ -159,7 +172,30 @@ def test_doctor_in_a_job_warns_of_nothing_that_needs_root(account):
 
 
 @long
+@pytest.mark.parametrize(
+    ("variable", "directory", "status"),
+    [("", "new", 0), ("", "a/b", 1), ("CKPTFS_SIZE=lots", ".", 1), ("CKPTFS_RUN_DIR=/a/b", ".", 1)],
+)
+def test_doctor_fails_exactly_if_the_job_would(account, variable, directory, status):
+    assert "verdict: " in account.run(f"{variable} ckptfs doctor {directory}", status=status)
+    account.run(f"{variable} ckptfs run --over {directory} -- true || exit 1", status=status)
+
+
+@long
+def test_doctor_says_how_to_free_the_ram_of_a_killed_job(account):
+    job = "head -c 1M /dev/zero > w.pt; echo saved > ../mnt/err; sleep 600"
+    script = f"""{AWAIT}STARTED_FOR=$PWD {RUN} --over . -- $JOB & await saved; pids={PIDS}
+        kill -STOP $pids || true; kill -KILL $pids || true
+        until ckptfs doctor | grep -A1 '^warn *leftovers'; do :; done
+        {RUN} --over . -- true; ckptfs doctor | grep '^ok *leftovers'"""
+    output = account.run(script, job)
+    assert "still use 1.0 MiB of RAM" in output and "repeat that job's `ckptfs run`" in output
+    assert (account.store / "w.pt").stat().st_size == 1 << 20
+
+
+@long
 def test_demonstration_resumes_only_with_the_prefix(account):
-    without, with_prefix = account.run("../source/examples/deploy/demo.sh .").split("2. With")
+    line = f"{PTY} CKPTFS_CONFIG=of_my_job.toml ../source/examples/deploy/demo.sh ."
+    without, with_prefix = account.run(line).split("2. With")
     assert "cannot load" in without and "resumed from step 200" in with_prefix
     assert os.listdir(account.store) == []

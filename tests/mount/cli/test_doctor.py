@@ -235,14 +235,16 @@ def test_missing_etcd_fails_only_where_it_is_needed(tmp_path, monkeypatch):
         assert levels(new_cluster=True) == [expected]
 
 
-def test_mountpoints(tmp_path):
+@pytest.mark.parametrize("is_user", [False, True])
+def test_mountpoints(tmp_path, monkeypatch, is_user):
+    monkeypatch.setattr(command, "_is_user", lambda: is_user)
     (finding,) = command.check_mountpoint(str(tmp_path / "missing"))
-    assert level(finding) == "fail"
+    assert level(finding) == ("ok" if is_user else "fail")
     (finding,) = command.check_mountpoint(str(tmp_path))
     assert level(finding) == "ok"
     (tmp_path / "file").touch()
     (finding,) = command.check_mountpoint(str(tmp_path))
-    assert level(finding) == "warn"
+    assert level(finding) == ("ok" if is_user else "warn")
 
 
 def doctor_command(*arguments: str, env: dict[str, str] | None = None) -> tuple[int, list[dict]]:
@@ -314,5 +316,6 @@ def test_leftovers_are_reported_with_advice(make_mount):
     assert f"ckptfs umount {mount.name} --discard" in kept["advice"]
 
 
-def test_files_of_another_filesystem_are_noticed() -> None:
+def test_files_of_another_filesystem_are_noticed(monkeypatch) -> None:
+    monkeypatch.setattr(command, "_is_user", lambda: False)
     assert "not empty" in str(check_mountpoint("/proc"))
