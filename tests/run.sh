@@ -28,6 +28,7 @@ needs=all is_long='' is_changed='' part=''
 arguments=()
 while (($#)); do
     case $1 in
+        -h | --help) exec sed -n '2,/^set /s/^# \{0,1\}//p' tests/run.sh ;;
         --changed) is_changed=yes ;;
         --quick) needs=quick; arguments+=("$1") ;;
         --long)

@@ -75,8 +75,9 @@ def patterns_of(file: str) -> list[str]:
     """Returns the tests for a changed file. A folder without tests has those of the folder above it."""
     path = Path("docs/CONTRIBUTING.md" if file.endswith(".md") else file)
     if file.startswith("tests/") and path.match("test_*.py"):
-        return [file.removeprefix("tests/")]
-    patterns = next(filter(None, map(patterns_of_folder, path.parents)))
+        patterns = [file.removeprefix("tests/")]
+    else:
+        patterns = next(filter(None, map(patterns_of_folder, path.parents)))
     if file.startswith("tests/") and path.suffix == ".py":
         package, name = re.escape(".".join(path.parent.parts)), re.escape(path.stem)
         imports = re.compile(rf"from {package}(\.| import .*)\b{name}\b")

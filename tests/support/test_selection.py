@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import shutil
 import subprocess
 import sys
 from fnmatch import fnmatchcase
@@ -35,6 +36,11 @@ def test_each_source_folder_has_tests_of_its_own():
         ("SEMANTICS.md", "docs/test_semantics_doc.py", "deploy/test_files.py"),
         ("examples/deploy/helm/values.yaml", "deploy/test_files.py", "docs/test_layout.py"),
         ("tests/mount/test_drain.py", "mount/test_drain.py", "mount/test_memory.py"),
+        (
+            "tests/mount/cli/test_cli.py",
+            "mount/cli/test_home_directories.py",
+            "mount/cli/test_doctor.py",
+        ),
         ("tests/s3/bucket.py", "cluster/test_soak.py", "fs/test_threads.py"),
     ],
 )
@@ -60,6 +66,13 @@ def test_changes_are_all_work_beyond_the_upstream_or_main(tmp_path):
     assert changes.changed_files(tmp_path) == ("main", ["committed", *uncommitted])
     shell("git branch -qu pushed")
     assert changes.changed_files(tmp_path) == ("pushed", uncommitted)
+
+
+def test_help_of_the_script_installs_nothing(tmp_path):
+    for tool in ("bash", "dirname", "sed"):
+        (tmp_path / tool).symlink_to(shutil.which(tool))
+    output = subprocess.check_output([ROOT / "tests/run.sh", "--help"], env={"PATH": tmp_path})
+    assert b"--changed" in output
 
 
 def test_each_file_is_in_exactly_one_long_part(request):
