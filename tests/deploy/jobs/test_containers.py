@@ -168,7 +168,7 @@ def test_job_changes_files_with_the_group_of_a_project(account):
     assert groups == {"last.pt": PROJECT, "new.pt": PROJECT}
 
 
-PARTS = """import os, pathlib, subprocess, sys, time
+PARTS = """import ckptfs, os, pathlib, subprocess, sys, time
 def save(step, *parts):
     for part in parts:
         os.makedirs(f"run/{part}", exist_ok=True)
@@ -180,6 +180,7 @@ for step in "123":
     time.sleep(3)
 critic = open("run/critic/w.pt", "w")
 save("4", "actor")
+ckptfs.persist("run/actor")  # only a forced cut has half a save
 time.sleep(600)
 """
 
@@ -193,12 +194,14 @@ def test_the_next_job_finds_no_mixture_of_parts_after_the_loss_of_its_node(accou
     assert "loaded 33" in output
 
 
-STEP_FILE = """import os, pathlib, subprocess, time
+STEP_FILE = """import ckptfs, os, pathlib, subprocess, time
 os.chdir(os.environ["CKPTFS_DIR"])
 for step in "1234":
     pathlib.Path("state.json").write_text(step)
     time.sleep(0.05)
     with open("last.pt", "w") as file:
+        if step == "4":
+            ckptfs.persist("state.json")
         time.sleep(600 if step == "4" else 1)
         file.write(step * 200_000)
     subprocess.run(["ckptfs", "wait", "."], check=True)
