@@ -10,6 +10,7 @@ A traceback in the log of a daemon fails the test, unless it matches the marker 
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import re
@@ -105,6 +106,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.get_closest_marker("services") is not None:
             item.add_marker(pytest.mark.mount)
     _select_tier(config, items)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # else each full collection examines torch and ten thousand tests
 
 
 def _select_tier(config: pytest.Config, items: list[pytest.Item]) -> None:

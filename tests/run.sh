@@ -318,6 +318,7 @@ update_venv
 PATH=$venv/bin:$PATH
 SECONDS=0
 python -m fs.fuse.library
+python -m compileall -q fs replicator mount # tests without root cannot save what they compile
 
 if [[ -n $part ]]; then
     choose_files tests.support.parts "$part"
