@@ -316,7 +316,7 @@ def _training_s(run: RunHistory, since_ns: int, until_ns: int) -> float:
 
 
 def _failure_costs(
-    run: RunHistory, failure: FailureEvent, broken: Iterable[SaveEvent], report_since_ns: int
+    run: RunHistory, failure: FailureEvent, broken: set[SaveEvent], report_since_ns: int
 ) -> FailureCosts:
     load, at_ns, cause = _load_after(run, failure), failure.at_ns, failure.cause
     before = run.saves[: run.position(at_ns)]
@@ -337,11 +337,6 @@ def _failure_costs(
     elif failure.dead_node:
         cause += f"; node {failure.dead_node} died at about that time"
     since_ns = max(since_ns, report_since_ns)
-    lost_s, pace = _training_s(run, since_ns, at_ns), _steps_per_s(recent) or _steps_per_s(run)
-    steps_s = lost_s
-    for save in broken:
-        if since_ns < save.began_ns < at_ns and (lengths := _lengths(recent.saves)):
-            steps_s = max(0, steps_s - min(lengths.median, (at_ns - save.began_ns) / 1e9))
     return FailureCosts(
         at_ns=at_ns,
         cause=cause,
@@ -349,13 +344,38 @@ def _failure_costs(
         is_late=failure.is_exact and failure.is_of_node,
         is_counted=is_counted,
         lost_since_ns=since_ns,
-        lost_s=lost_s,
-        lost_steps=None if pace is None else round(steps_s * pace),
+        lost_s=_training_s(run, since_ns, at_ns),
+        lost_steps=_lost_steps(run, recent, broken, since_ns, at_ns),
         resumed_step=None if load is None else load.step,
         reload_s=None if load is None else max(0, load.ended_ns - at_ns) / 1e9,
         node=failure.dead_node or failure.node or None,
         resumed_from=_source_of(load),
     )
+
+
+def _lost_steps(
+    run: RunHistory, recent: RunHistory, broken: set[SaveEvent], since_ns: int, at_ns: int
+) -> int | None:
+    """Estimates the steps in a period. A job that starts up or hangs makes none, so its saves limit them."""
+    paced = recent if _steps_per_s(recent) else run
+    if (pace := _steps_per_s(paced)) is None:
+        return None
+    stride = max(
+        new.step - old.step for old, new in _neighbours(paced) if new.step and old.step is not None
+    )
+    lengths, steps = _lengths(paced.saves), 0.0
+    lost = [
+        _part_after(save, since_ns)
+        for save in (*run.saves, *broken)
+        if since_ns < save.ended_ns and save.began_ns < at_ns
+    ]
+    for save in sorted(lost, key=lambda save: save.began_ns):
+        steps += min(stride, pace * _training_s(run, since_ns, save.began_ns - 1))
+        steps += stride * (save.count - 1)
+        since_ns = save.ended_ns
+        if save in broken and lengths:  # the job may have spent the usual time in it
+            since_ns = max(since_ns, save.began_ns + int(lengths.median * 1e9))
+    return round(steps + min(stride, pace * _training_s(run, since_ns, at_ns)))
 
 
 def _lost_since_ns(run: RunHistory, failure: FailureEvent, load: LoadEvent | None) -> int:

@@ -8,11 +8,21 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import re
+import statistics
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 
-from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, count_saves, saves_of, under_final_names
+from fs.checkpoints.bursts import (
+    MIN_PAUSE_NS,
+    TURN_SHARE,
+    Burst,
+    count_saves,
+    saves_of,
+    under_final_names,
+)
+from fs.checkpoints.completeness import covers
 from fs.checkpoints.jobs import HELPER_NS
 from fs.checkpoints.names import has_weights_suffix, without_ranks
 from fs.checkpoints.rhythm import Rhythm
@@ -36,6 +46,10 @@ def patience_ns(trained_ns: int) -> int:
 def is_optimizer(key: str) -> bool:
     """Returns True for optim.pt and optimizer/, which are no save without a model."""
     return _OPTIMIZER.search(key) is not None
+
+
+def are_equal(sizes: list[int], others: list[int]) -> bool:
+    return covers(sizes, others) and covers(others, sizes)
 
 
 # jobs
@@ -114,7 +128,7 @@ def saves_in(
     if has_first and bursts:
         bursts = _with_first_save(bursts, writes, writers)
     saves: list[Burst] = []
-    for burst in bursts:
+    for burst in _in_slots(bursts, group_of):
         if saves and _need_each_other(saves[-1], burst):
             saves[-1] = _joined([saves[-1], burst])
         else:
@@ -125,7 +139,8 @@ def saves_in(
 
 def _joined(bursts: list[Burst]) -> Burst:
     roles = {role for burst in bursts for role in burst.large_roles}
-    return Burst([write for burst in bursts for write in burst.writes], roles)
+    writes = (write for burst in bursts for write in burst.writes)
+    return Burst(sorted(writes, key=lambda write: write.began_ns), roles)
 
 
 def _need_each_other(first: Burst, second: Burst) -> bool:
@@ -156,6 +171,39 @@ def _with_first_save(bursts: list[Burst], writes: list[Write], writers: Writers)
     rest = [burst for burst in rest if burst not in begun]
     is_unrefuted = not rest or (len(rest) == 1 and rest[0].kind & bursts[0].kind)
     return [first, *rest] if is_unrefuted else bursts
+
+
+def _in_slots(bursts: list[Burst], group_of: GroupOf) -> list[Burst]:
+    """Splits a.pt from an equal b.pt that follows after the usual pause. A recovery needs a long one for that."""
+    if len(bursts) < 2 or any(group_of(write.key) for burst in bursts for write in burst.large):
+        return bursts
+    pauses_ns = (new.began_ns - old.ended_ns for old, new in itertools.pairwise(bursts))
+    turn_ns = max(MIN_PAUSE_NS, TURN_SHARE * statistics.median_high(pauses_ns))
+    slots = [slot for burst in bursts for slot in _between_pauses(burst, turn_ns)]
+    slots.sort(key=lambda slot: slot.began_ns)
+    weights = (
+        [write for write in slot.large if not is_best_copy(write.key, group_of)]
+        for slot in slots[:-1]  # the last one may be unfinished
+    )
+    are_slots = all(
+        are_equal([write.size for write in old], [write.size for write in new])
+        and {write.writer for write in old} == {write.writer for write in new}
+        for old, new in itertools.pairwise(filter(None, weights))
+    )
+    return slots if are_slots else bursts
+
+
+def _between_pauses(burst: Burst, pause_ns: float) -> list[Burst]:
+    """Splits a burst at long pauses between its weights."""
+    parts: list[list[Write]] = [[]]
+    ended_ns = burst.began_ns
+    for write in burst.writes:
+        if write.began_ns - ended_ns >= pause_ns:
+            parts.append([])
+        parts[-1].append(write)
+        ended_ns = max(ended_ns, write.ended_ns)
+    slots = [slot for part in parts if (slot := Burst(part, burst.large_roles)).large]
+    return slots if len(slots) > 1 else [burst]
 
 
 def _apart_from_strangers(burst: Burst, writers: Writers, group_of: GroupOf) -> list[Burst]:

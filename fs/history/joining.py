@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import posixpath
-from collections import Counter
-from collections.abc import Sequence
+import statistics
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, TURN_SHARE
-from fs.checkpoints.completeness import covers, role_of
+from fs.checkpoints.completeness import role_of
 from fs.checkpoints.records import replace
-from fs.history.dividing import is_optimizer, patience_ns
+from fs.history.dividing import are_equal, is_optimizer, patience_ns
 from fs.history.events import RunHistory, SaveEvent
+
+
+@dataclass
+class _HomeHabit:
+    """How a run saves in one kind of directory. *size*: of its largest part. *pauses_ns*: before each, within a job."""
+
+    count: int = 0
+    size: int = 0
+    pauses_ns: list[int] = field(default_factory=list)
 
 
 def join_runs(runs: Sequence[RunHistory]) -> list[RunHistory]:
@@ -69,7 +80,10 @@ def _belongs_to(run: RunHistory, larger: RunHistory) -> bool:
         return False
     if len(run.saves) < 2:
         return True
-    return larger.count_saves(run.saves[0].began_ns, run.saves[-1].ended_ns) > 0
+    return any(
+        one.count_saves(other.saves[0].began_ns, other.saves[-1].ended_ns)
+        for one, other in ((larger, run), (run, larger))
+    )
 
 
 def _joined(parts: list[RunHistory]) -> RunHistory:
@@ -87,22 +101,31 @@ def _joined(parts: list[RunHistory]) -> RunHistory:
 
 def _whole_saves(parts: list[tuple[SaveEvent, str]]) -> list[SaveEvent]:
     """Joins the parts that each save has in several directories."""
-    counts = Counter(role_of(home) for _, home in parts)
+    parts = sorted(parts, key=lambda pair: pair[0].began_ns)
+    habits: dict[str, _HomeHabit] = defaultdict(_HomeHabit)
+    ended_ns = 0
+    for part, home in parts:
+        habit = habits[role_of(home)]
+        habit.count += 1
+        habit.size = max(habit.size, 0 if part.is_extra else part.size)
+        if part.born_ns < ended_ns:
+            habit.pauses_ns.append(part.began_ns - ended_ns)
+        ended_ns = max(ended_ns, part.ended_ns)
     saves: list[SaveEvent] = []
-    homes: set[str] = set()  # of the last save
-    for part, home in sorted(parts, key=lambda pair: pair[0].began_ns):
-        if not saves or home in homes or not _continues(saves, homes, part, home, counts):
+    homes: list[str] = []  # of the last save
+    for part, home in parts:
+        if not saves or home in homes or not _continues(saves, homes, part, home, habits):
             saves.append(part)
-            homes = set()
+            homes = []
         elif _is_other_view(saves[-1], homes, part, home):
             saves[-1] = max(saves[-1], part, key=lambda save: (save.size, save.step is not None))
         else:
             saves[-1] = saves[-1].with_part(part)
-        homes.add(home)
+        homes.append(home)
     return saves
 
 
-def _is_other_view(save: SaveEvent, homes: set[str], part: SaveEvent, home: str) -> bool:
+def _is_other_view(save: SaveEvent, homes: list[str], part: SaveEvent, home: str) -> bool:
     """Returns whether both have the same files: in run/it100/, and in run/ since that name is understood."""
     is_inside = part.ended_ns <= save.ended_ns and home.startswith(tuple(homes))
     is_understood = save.step is not None and part.step is None and str(save.step) in home
@@ -110,9 +133,13 @@ def _is_other_view(save: SaveEvent, homes: set[str], part: SaveEvent, home: str)
 
 
 def _continues(
-    saves: list[SaveEvent], homes: set[str], part: SaveEvent, home: str, counts: Counter[str]
+    saves: list[SaveEvent],
+    homes: list[str],
+    part: SaveEvent,
+    home: str,
+    habits: Mapping[str, _HomeHabit],
 ) -> bool:
-    """Returns whether a part belongs to the last save. *counts*: the parts of the run, by the role of their home."""
+    """Returns whether a part belongs to the last save. *habits*: by the role of a home."""
     last, roles = saves[-1], set(map(role_of, homes))
     if last.step is not None and part.step is not None:
         return last.step == part.step and part.born_ns <= last.ended_ns
@@ -123,14 +150,15 @@ def _continues(
     if is_optimizer(home) != any(map(is_optimizer, homes)) and len(homes) == 1:
         return True
     trained_ns = last.began_ns - max([last.born_ns, *(one.ended_ns for one in saves[-2:-1])])
-    fewer, more = sorted((counts[role_of(home)], max(counts[role] for role in roles)))
+    own, before = habits[role_of(home)], [habits[role_of(one)] for one in homes]
+    fewer, more = sorted((own.count, max(habit.count for habit in before)))
     if 2 * fewer < more:
         return False  # export/ comes at times of its own
-    if fewer == 1:
-        return pause_ns <= patience_ns(trained_ns)
-    # slot_a/ and slot_b/ are written in turns
-    is_equal = covers([last.size], [part.size]) and covers([part.size], [last.size])
-    return not is_equal or pause_ns < TURN_SHARE * trained_ns
+    # The time before a job's first save includes its start-up, so the usual pause decides.
+    is_turn = pause_ns >= TURN_SHARE * statistics.median_high(before[0].pauses_ns or [trained_ns])
+    if is_turn and more > 1 and are_equal([own.size], [sum(habit.size for habit in before)]):
+        return False  # slot_a/ and slot_b/ are written in turns
+    return fewer > 1 or pause_ns <= patience_ns(trained_ns)
 
 
 def _with_sums(saves: list[SaveEvent], parts: list[RunHistory]) -> list[SaveEvent]:

@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence
 
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, is_rank_directory, is_staged, recognise
 from fs.checkpoints.writes import GroupOf, Kind, Write
 from fs.history.events import RunHistory
@@ -74,8 +75,12 @@ def by_home(writes: Sequence[Write], group_of: GroupOf) -> dict[str, list[Write]
         for write in writes
         if write.kind is Kind.MOVE and group_of(write.key) and not group_of(write.source)
     }
+    places = [moved.get(home := home_of(one.source or one.key, group_of), home) for one in writes]
+    with_data = {home for write, home in zip(writes, places, strict=True) if write.is_data}
+    only = min(with_data) if len(with_data) == 1 else ""
     homes = defaultdict(list)
-    for write in writes:
-        home = home_of(write.source or write.key, group_of)
-        homes[moved.get(home, home)].append(write)
+    for write, home in zip(writes, places, strict=True):
+        # run/state.json belongs to run/actor/ if all weights are there
+        is_above = home != only and only.startswith(home) and not group_of(write.key)
+        homes[only if is_above and is_named_like_state(write.key) else home].append(write)
     return homes

@@ -100,23 +100,56 @@ def test_other_work_is_in_no_save(name):
     assert interval_s is None or round(costs.interval_s) == interval_s
 
 
+SLOTS = {
+    "files": "#.pt",
+    "pairs": "model_#.pt optim_#.pt latest=#",
+    "directories": "slot_#/model.pt slot_#/optim.pt latest=slot_#",
+}
+
+
+@pytest.mark.parametrize("turns", mostly_long(["aba", "ababababa", "abcabca"], "aba"))
+@pytest.mark.parametrize("name", SLOTS)
+def test_quick_saves_in_slots_stay_apart(name, turns):
+    """The job starts up slowly, and its first two saves are its best."""
+    first = saves(f"{SLOTS[name]} best.pt", turns[:2], 2)
+    costs = told(f"9s {first} {saves(SLOTS[name], turns[2:], 2)}").saves
+    expected = len(turns), 0, 2
+    assert (costs.count, costs.total_s, costs.interval_s) == pytest.approx(expected, abs=0.1)
+
+
+@pytest.mark.parametrize("words", ["gen.pt 1s disc.pt", "gen/last.pt 1s disc/last.pt"])
+def test_equal_parts_of_a_quick_save_are_no_slots(words):
+    costs = told(f"3s {saves(words, pause_s=3)}").saves
+    assert (costs.count, costs.total_s) == pytest.approx((3, 3), abs=0.1)
+
+
+TENS = saves("step_#0.pt", (1, 2), 1)
+
+
+@pytest.mark.parametrize(
+    "words", [f"9s step_10.pt... !kill 2s {TENS}", f"{TENS} 9s !kill"], ids=["start-up", "hang"]
+)
+def test_an_idle_job_loses_time_but_no_further_steps(words):
+    (failure,) = told(words).failures
+    assert failure.lost_s > 8 and failure.lost_steps == 10
+
+
 DELTAS = " 8s ".join(
     f"{name}.writing 0.5s {name}.writing>{name}"
     for name in ("model_delta_#.safetensors", "optim_delta_#.safetensors")
 )
 BASES = DELTAS.replace("_delta", "")
-MISMEASURED = {
+UNUSUAL = {
     "its start is in another directory": saves("state.json 9s actor/model.pt", range(6), 30),
     "deltas": " ".join(saves(DELTAS if step % 3 else BASES, [step + 1], 39) for step in range(6)),
 }
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="these layouts are measured wrongly")
-@pytest.mark.parametrize("name", MISMEASURED)
+@pytest.mark.parametrize("name", UNUSUAL)
 def test_six_unusual_saves_of_nine_seconds(name):
     async def story(cluster):
-        await Story(cluster, node := await cluster.add()).play(f"30s {MISMEASURED[name]}")
+        await Story(cluster, node := await cluster.add()).play(f"30s {UNUSUAL[name]}")
         return await costs_on(node)
 
     (costs,) = run(story, **ALONE).values()
