@@ -98,7 +98,7 @@ def _as_json(store: PlainStore, relative: str, status: RunStatus) -> dict[str, A
 def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> None:
     job, stored = store.job, "no complete save"
     if save := status.in_store:
-        stored = f"{save.name}, {age_text(save.saved_ns)} ago, {size_text(status.size_bytes)}"
+        stored = f"{save.title}, {age_text(save.saved_ns)} ago, {size_text(status.size_bytes)}"
     text = job.describe()
     if has_direct_job(store.root):
         text = (
@@ -111,18 +111,18 @@ def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> Non
         say_wrapped(f"not stored then  {_pending_text(job, key)}")
     if job.pulse and job.may_lack_saves(key):
         say_wrapped(JOB_RAM)
-    for problem in (*status.problems, *(job.details.problems if job.details else ())):
+    for problem in (*status.problems, *job.warnings):
         say_wrapped(f"warning: {problem}", "yellow")
 
 
 def _row(top: Path, store: PlainStore, status: RunStatus) -> list[str]:
     job = store.job
-    has_problems = bool(status.problems or (job.details and job.details.problems))
+    has_problems = bool(status.problems or job.warnings)
     return [
         str(store.root.relative_to(top)),
         job.state + ", with warnings" * has_problems,
         "" if (age_s := job.age_s) is None else duration_text(age_s),
-        status.in_store.name if status.in_store else "-",
+        status.in_store.title if status.in_store else "-",
         "" if job.state == "ended" else _pending_text(job, "."),
     ]
 

@@ -2,6 +2,7 @@
 
     .ckptfs-tier/job           JobPulse; it names no file, so colleagues may read it
     .ckptfs-tier/job-details   JobDetails; mode 0600
+    .ckptfs-tier/job-exit      JobExit
 
 Invariants:
 - The modification time of the pulse is the start of the job's last look at its uploads, on the job's clock. It changes
@@ -22,7 +23,7 @@ import msgspec
 from fs.storage.base import HIDDEN
 from mount.protocol.answers import CheckpointsAnswer, UnsavedReport
 
-PULSE, DETAILS = "job", "job-details"
+PULSE, DETAILS, EXIT = "job", "job-details", "job-exit"
 PULSE_S = 5.0
 MAX_BYTES = 16 << 20
 T = TypeVar("T")
@@ -52,6 +53,17 @@ class JobDetails(msgspec.Struct):
     facts: CheckpointsAnswer = msgspec.field(default_factory=CheckpointsAnswer)
     problems: list[str] = []
     looked_ns: int = 0
+
+
+class JobExit(msgspec.Struct):
+    """A cluster has ended without its last upload. *lost_nodes*: those that had stopped answering.
+
+    They may live on behind a partition. So the note counts only while the claim still has *renewed_ns*.
+    """
+
+    owner_id: str
+    renewed_ns: int
+    lost_nodes: list[str]
 
 
 @contextlib.contextmanager

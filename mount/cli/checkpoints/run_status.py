@@ -22,6 +22,7 @@ from mount.cli.calls import ask_worker, entries
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
+from mount.cli.output import count_text
 from mount.protocol.answers import MAX_LISTED, CheckpointsAnswer, FileReport, KeptSaves
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.requests import CheckpointsRequest, UnsavedRequest
@@ -34,12 +35,21 @@ SAME_SAVE_NS = 60 * 10**9  # older weights under fixed names are no part of the 
 
 
 class RunSave(msgspec.Struct):
-    """A complete save. *path*: relative to the mount. *numbers*: those in its name."""
+    """A complete save. *path*: relative to the mount. *numbers*: those in its name.
+
+    *more_files*: under fixed names, the data files that are known to belong to it besides *name*.
+    """
 
     name: str
     path: str
     saved_ns: int
     numbers: tuple[int, ...] = ()
+    more_files: int = 0
+
+    @property
+    def title(self) -> str:
+        more = f" and {count_text(self.more_files, 'more file')}" if self.more_files else ""
+        return self.name + more
 
 
 class SavesAtRisk(msgspec.Struct):
@@ -200,6 +210,7 @@ def _fixed_save(
     save = RunSave(name, home.relative, max(files[path].mtime_ns for path in recent))
     # an older file may be the first of a slow save
     recent += [path for path in files if not (files[path].durable or is_best(path))]
+    save.more_files = len(set(recent)) - 1
     return _Listed(save, {path: files[path] for path in recent}, problem)
 
 

@@ -101,7 +101,7 @@ def advice(status: RunStatus, run: RunDir, path: str, *, uploads_fail: bool) -> 
 
 
 def _save_text(save: RunSave | None) -> str:
-    return "none" if save is None else f"{save.name}, {age_text(save.saved_ns)} ago"
+    return "none" if save is None else f"{save.title}, {age_text(save.saved_ns)} ago"
 
 
 def _risk_text(status: RunStatus, risk: SavesAtRisk | None) -> str:

@@ -40,7 +40,8 @@ def await_end(root: Path) -> JobSight:
     began_s, marks = time.monotonic(), read_marks(root)
     watch, has_told = JobWatch(read_job(root), began_s), False
     while True:
-        has_claim = watch.job.state in ("running", "silent") and not watch.is_over
+        state = watch.job._replace(exit=None).state  # a lost node may only be unreachable
+        has_claim = state in ("running", "silent") and not watch.is_over
         if (has_claim and watch.has_changed) or read_marks(root) - marks:
             name = watch.job.name if has_claim and watch.job.pulse else "a job or a mount"
             raise JobRuns(f"{root}: {name} is running there; stop it, and try again")

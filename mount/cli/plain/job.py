@@ -18,7 +18,16 @@ from fs.storage.process import Process
 from mount.cli.calls import path_of
 from mount.cli.output import duration_text
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.job_notes import DETAILS, PULSE, JobDetails, JobPulse, hidden_folder, read_note
+from mount.protocol.job_notes import (
+    DETAILS,
+    EXIT,
+    PULSE,
+    JobDetails,
+    JobExit,
+    JobPulse,
+    hidden_folder,
+    read_note,
+)
 
 POLL_S = 1.0
 SILENT_S = 40.0  # each owner renews its claim sooner
@@ -31,6 +40,7 @@ class JobSight(NamedTuple):
     """The records of a store at one moment. *looked_ns*: the time of the pulse; 0 if there is none.
 
     *has_died*: its process was on this machine, and has ended. *is_alive*: its records were seen to change.
+    *exit*: the note of its end, if that still counts.
     """
 
     owner: Owner | None = None
@@ -39,6 +49,7 @@ class JobSight(NamedTuple):
     details: JobDetails | None = None
     has_died: bool = False
     is_alive: bool = False
+    exit: JobExit | None = None
 
     @property
     def state(self) -> State:
@@ -46,7 +57,7 @@ class JobSight(NamedTuple):
             return "unknown"
         if self.owner.released:
             return "unfinished" if self.looked_ns else "ended"
-        if self.has_died:
+        if self.has_died or (self.exit and not self.is_alive):
             return "unfinished"
         age_s = _age_s(max(self.owner.renewed_ns, self.looked_ns))
         return "running" if self.is_alive or (age_s is not None and age_s < SILENT_S) else "silent"
@@ -86,6 +97,17 @@ class JobSight(NamedTuple):
     def name(self) -> str:
         return self.pulse.name if self.pulse else self.owner.name if self.owner else ""
 
+    @property
+    def losses(self) -> list[str]:
+        """The warning about the nodes that the job has lost, if any."""
+        if self.exit is None or not (nodes := self.exit.lost_nodes):
+            return []
+        return [f"the last job has lost node{'s' * (len(nodes) > 1)} {', '.join(nodes)}"]
+
+    @property
+    def warnings(self) -> list[str]:
+        return self.losses + (self.details.problems if self.details else [])
+
     def describe(self) -> str:
         """Returns the state, and the age of that information."""
         when = "at an unknown time (the clocks differ)"
@@ -109,7 +131,7 @@ class JobSight(NamedTuple):
             "name": self.name,
             "age_s": self.age_s,
             "unsaved": unsaved if self.knows_pending or self.state == "ended" else None,
-            "warnings": self.details.problems if self.details else [],
+            "warnings": self.warnings,
         }
 
 
@@ -123,6 +145,7 @@ def read_job(store: Path) -> JobSight:
         with hidden_folder(store) as folder:
             pulse, looked_ns = read_note(folder, PULSE, JobPulse)
             details, _ = read_note(folder, DETAILS, JobDetails)
+            end, _ = read_note(folder, EXIT, JobExit)
             owner, _ = read_note(folder, "owner", Owner)
     except OSError:
         return JobSight()
@@ -137,12 +160,14 @@ def read_job(store: Path) -> JobSight:
             details = None
         elif "+" in owner.id:
             details.problems = []  # a rollback has followed (mount.cli.plain.claim)
+    if end is not None and (end.owner_id, end.renewed_ns) != (owner.id, owner.renewed_ns):
+        end = None
     has_died = False
     with contextlib.suppress(OSError):
         # with hidepid, the processes of other users seem to have ended
         if details and owner.process and owner.process.is_visible_from(Process.of(os.getpid())):
             has_died = not owner.process.is_running()
-    return JobSight(owner, pulse, looked_ns, details, has_died)
+    return JobSight(owner, pulse, looked_ns, details, has_died, exit=end)
 
 
 def read_marks(root: Path) -> set[tuple[str, int]]:

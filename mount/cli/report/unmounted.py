@@ -14,6 +14,7 @@ from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
 from mount.cli.output import count_text
+from mount.cli.plain.job import read_job
 from mount.cli.plain.places import MAX_DEPTH, NOT_ALL, stores_below
 from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
 
@@ -76,6 +77,10 @@ def describe_store(store: Path, path: Path, count_s: float = COUNT_S) -> History
     top, stored = key_of(path), read_history(DirectoryStore(str(store)))
     answer = HistoryAnswer(runs_at(list(stored.runs.values()), top), is_from_store=True)
     answer.dropped_ns = max((run.dropped_ns for run in stored.runs.values()), default=0)
+    answer.remarks += [
+        f"{store}: {loss}; its last saves and its failure may be missing here"
+        for loss in read_job(store).losses
+    ]
     runs, deadline_s = {run.directory for run in answer.runs}, time.monotonic() + count_s
     rows: dict[tuple[str, int], Usage] = {}
     counted: set[tuple[int, int]] = set()

@@ -26,9 +26,11 @@ from mount.launcher.job.job_mark import own_node
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.job_notes import (
     DETAILS,
+    EXIT,
     PULSE,
     PULSE_S,
     JobDetails,
+    JobExit,
     JobPulse,
     hidden_folder,
     read_note,
@@ -38,12 +40,14 @@ from mount.system.run_dir import RunDir
 
 MAX_UNSAVED = 4000
 CHECK_S = 30.0  # whether another node has replaced the pulse
+EXIT_S = 2.0
 
 
 class _OwnerId(msgspec.Struct):
     """A part of fs.storage.ownership.Owner."""
 
     id: str
+    renewed_ns: int = 0
 
 
 class Bulletin:
@@ -53,6 +57,7 @@ class Bulletin:
         self._run = run
         self._is_writer = is_first
         self._writer = secrets.token_hex(8)
+        self._store: Path | None = None
         self._owner_id = ""
         self._serial = 0
         self._problems: dict[str, str] = {}
@@ -79,12 +84,27 @@ class Bulletin:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
+    def note_exit(self, lost_nodes: set[str]) -> None:
+        """Says that the cluster has ended, unless it has uploaded all files. Call it after the unmount."""
+
+        def write(store: Path) -> None:
+            with contextlib.suppress(OSError), hidden_folder(store) as folder:
+                owner, _ = read_note(folder, "owner", _OwnerId)
+                if owner is not None and owner.id == self._owner_id:
+                    note = JobExit(owner.id, owner.renewed_ns, sorted(lost_nodes))
+                    os.close(self._write(folder, EXIT, note, 0o644, time.time_ns()))
+
+        if self._store is not None and not self._is_uploaded:
+            thread = threading.Thread(target=write, args=[self._store], daemon=True)
+            thread.start()
+            thread.join(EXIT_S)
+
     def _work(self) -> None:
         with contextlib.suppress(CkptfsError, OSError):
             settings = active.read(self._run).settings
             if not settings.store_directory or settings.read_only:
                 return
-            store = Path(settings.store_directory)
+            self._store = store = Path(settings.store_directory)
             while not self._stop.is_set():
                 with contextlib.suppress(CkptfsError, OSError):
                     if not self._owner_id:
@@ -169,6 +189,7 @@ class Bulletin:
             if self._owner_id not in ("", _owner_id(folder)):
                 return
             _remove(folder, PULSE)
+            _remove(folder, EXIT)
             if details and (details.problems or details.facts.rules or details.facts.uncommitted):
                 self._write_details(folder, details, looked_ns)
             elif self._is_writer or self._serial:

@@ -255,6 +255,9 @@ class JobEnd:
         if team is not None:
             halts = team.reach(Stage.UPLOADED, mount.settings.umount_drain_s + MARGIN_S)
         self._close(erase=erase, releases=releases, halts=halts)
+        # A released claim shows the end of a job, but names no lost node.
+        if team is not None and halts and (team.gone or not releases):
+            self._relay.note_exit(team.gone)
 
     def _close(self, *, erase: bool, releases: bool, halts: bool) -> None:
         mount, team = self._mount, self._team

@@ -66,6 +66,10 @@ class Relay:
         elif has_failed:
             say_error(f"the log stays only on this node, in {self._run.log}")
 
+    def note_exit(self, lost_nodes: set[str]) -> None:
+        """Notes that the commands of all other nodes have ended, and that this node has unmounted."""
+        self._bulletin.note_exit(lost_nodes)
+
     def _watch(self) -> None:
         poll_s, is_last = FIRST_NODE_POLL_S if self._is_first else POLL_S, False
         while not is_last:

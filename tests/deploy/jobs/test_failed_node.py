@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 
 from fs.upload.staging import BEING_WRITTEN
+from mount.cli.plain.job import read_job
 from mount.launcher.job.last_upload import LATE_NS, LOGS_S, LONG_REST_S, LastUpload
 from mount.protocol.answers import KeptSave, KeptSaves, UnsavedReport
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
@@ -124,7 +125,10 @@ def test_node_without_a_quorum_leaves_the_upload_to_a_new_job(site):
     site.flag("dead")
     assert a.wait() == 6
     assert "lost its quorum" in a.output and " -- true" in a.output
+    job = read_job(site.store)
+    assert (job.state, job.losses) == ("unfinished", ["the last job has lost node b"])
     site.start_step({"a": "true"}, step=1)[0].succeeds()
+    assert read_job(site.store).state == "ended" and not list(site.store.glob("*/job-exit"))
     assert is_stored(site, 2)
 
 

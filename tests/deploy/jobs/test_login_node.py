@@ -23,7 +23,7 @@ from mount.cli import main
 from mount.cli.plain.job import JobSight, JobWatch, read_job
 from mount.cli.plain_wait import outstanding
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.job_notes import DETAILS, PULSE, PULSE_S, JobDetails, JobPulse
+from mount.protocol.job_notes import DETAILS, EXIT, PULSE, PULSE_S, JobDetails, JobExit, JobPulse
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.deploy.jobs.test_output import saves
@@ -133,6 +133,27 @@ def test_clocks_do_not_decide_whether_a_job_runs(job, ckptfs, skew_ns):
     assert ckptfs("latest", job.root, "-q") == f"{job.root}/step_1\n"
     ckptfs("rollback", job.root / "step_1", "--undo")
     assert ckptfs("latest", job.root, "-q") == f"{job.root}/step_3\n"
+
+
+def test_note_of_an_exit_counts_until_the_claim_is_renewed(job, ckptfs):
+    job.report()
+    job.write(EXIT, JobExit("id", read_job(job.root).owner.renewed_ns, ["b"]))
+    assert "job 7 has ended" in ckptfs("status", job.root)
+    for command in ("status", "report"):
+        assert "has lost node b" in " ".join(ckptfs(command, job.root).split())
+    job.is_alive = True  # behind a partition
+    ckptfs("rollback", job.root / "step_1", status=4)
+    shown = ckptfs("status", job.root, "--json")["job"]
+    assert (shown["state"], shown["warnings"]) == ("running", [])
+
+
+def test_status_counts_the_files_of_a_save(job, ckptfs):
+    (run := job.root / "f").mkdir()
+    (run / "optim.pt").write_bytes(pickle.dumps(b"w" * 2000))
+    assert " optim.pt, " in ckptfs("status", run)
+    (run / "model.pt").write_bytes(WEIGHTS)
+    assert " optim.pt and 1 more file, " in ckptfs("status", run)
+    assert ckptfs("status", run, "--json")["run"]["in_store"]["name"] == "optim.pt"
 
 
 def test_job_without_reports_confirms_nothing(job, ckptfs):
