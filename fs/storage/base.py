@@ -300,6 +300,10 @@ class PlainDirectory(Protocol):
         """Opens a file for reading. Raises ObjectMissing."""
         ...
 
+    def note_mode(self, key: str, mode: int) -> None:
+        """Records the earlier mode of a plain file that a user has restricted, so that its successor is too."""
+        ...
+
     def keep_beside(self, key: str) -> str:
         """Gives a file a hidden name in its directory, before it is replaced. Returns that name."""
         ...

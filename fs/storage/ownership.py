@@ -58,6 +58,7 @@ _KEY_AT = {
     "append": 0,
     "add_lines": 0,
     "keep_beside": 0,
+    "note_mode": 0,
     "set_times": 0,
     "rename": 1,
     "complete_as": 0,

@@ -114,6 +114,8 @@ class GuardedChange:
         # a user's mount shows all files as that user's, so the kernel has allowed the change
         if directory and self._is_in_place and directory.is_protected(self._key):
             self._report(OF_COLLEAGUE, directory.keep_beside(self._key))
+        if directory and self._is_saved and self._old and is_plain(self._old.etag):
+            directory.note_mode(self._key, self._old.mode)
         for _ in range(ATTEMPTS):
             try:
                 return request(self._expect)

@@ -16,7 +16,12 @@ from msgspec.structs import replace
 
 from fs.storage.base import ObjectInfo
 from fs.storage.directory.appending import has_checksums
-from fs.storage.directory.attributes import AttributeTable, object_info, version_of
+from fs.storage.directory.attributes import (
+    AttributeTable,
+    ObjectAttributes,
+    object_info,
+    version_of,
+)
 from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden
 from fs.storage.local_ids import is_real_root
 from fs.storage.object_metadata import PREFIX, parse_metadata
@@ -55,6 +60,19 @@ class OutsideChanges:
                 unknown = ObjectInfo(key, old.size, "", 0, {})
                 if digests is not None and has_checksums(fd, unknown, b"", digests):
                     self._attributes.save(fd, key, replace(old, mtimes_ns=(status.st_mtime_ns,)))
+
+    def note_mode(self, key: str, mode: int) -> None:
+        """Gives a plain file attributes with its earlier mode, from which `AttributeTable.revoked` tells a chmod."""
+        with contextlib.suppress(*MISSING), self._tree.entry(key) as path:
+            now = os.lstat(path).st_mode
+            if not (stat.S_ISREG(now) and mode & ~now & (stat.S_IRWXG | stat.S_IRWXO)):
+                return
+            with descriptor(path) as fd:
+                info = object_info(key, status := os.fstat(fd), None)
+                if info is not None and not self._attributes.load(fd, key, status):
+                    meta = info.meta | {PREFIX + "mode": f"{stat.S_IMODE(mode):04o}"}
+                    noted = ObjectAttributes(info.etag, meta, info.size, (status.st_mtime_ns,))
+                    self._attributes.save(fd, key, noted)
 
     def keep_beside(self, key: str) -> str:
         """Gives a file a hidden second name, and returns that. The file of another user may lose its first one."""

@@ -289,6 +289,10 @@ class DirectoryStore:
         with self._errors("opening", key), self._files.opened(key) as (fd, info):
             return OpenObject(os.dup(fd), info)
 
+    def note_mode(self, key: str, mode: int) -> None:
+        with self._errors("reading", key), contextlib.suppress(PermissionError):
+            self._outside.note_mode(key, mode)
+
     def keep_beside(self, key: str) -> str:
         with self._errors("keeping a copy of", key):
             return self._outside.keep_beside(key)

@@ -232,3 +232,22 @@ def test_rewritten_file_moves_with_its_directory(node, text):
         assert await node.read("done/eval.json") == text
 
     node.play(story)
+
+
+@pytest.mark.parametrize("has_followed", [False, True])
+def test_plain_file_stays_restricted_unless_the_job_shares_it(node, has_followed):
+    async def story():
+        (path := node.top / "result").write_bytes(b"0")
+        path.chmod(0o644)
+        await node.look()
+        path.chmod(0o600)
+        if has_followed:
+            await node.look()
+            await node.chmod("result", 0o644)
+        for text in (b"1", b"2"):
+            await node.write("result", text)
+            await node.drained()
+            assert path.read_bytes() == text
+            assert stat.S_IMODE(path.stat().st_mode) == (0o644 if has_followed else 0o600)
+
+    node.play(story)
