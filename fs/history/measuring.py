@@ -13,6 +13,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
 from fs.checkpoints.completeness import role_of
+from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_result, jobs_in
 from fs.checkpoints.records import replace
@@ -214,6 +215,14 @@ def _checkpoint_of(key: str, group_of: GroupOf) -> str:
     return group.name if (group := group_of(key)) else ""
 
 
+def _may_end_save(change: Write) -> bool:
+    """Returns True for a rename, `done` or meta.json. After a pause, eval.json or fid.txt follows other work."""
+    name = change.key.rpartition("/")[2]
+    is_small_text = change.kind is Kind.FILE and change.size > 0 and not change.is_data
+    is_marker = "." not in name or "meta" in name or bool(FINAL_MARKERS.fullmatch(name))
+    return not is_result(name) and (not is_small_text or is_marker or is_named_like_state(name))
+
+
 def _period_of(weights: list[Write], changes: Iterable[Write], before_ns: int) -> Period:
     """Returns the time of a save. Its job has trained since *before_ns*."""
     first_ns = began_ns = min(write.began_ns for write in weights)
@@ -225,8 +234,7 @@ def _period_of(weights: list[Write], changes: Iterable[Write], before_ns: int) -
             if first_ns - change.began_ns <= max(MIN_PAUSE_NS, wait_ns):
                 began_ns = min(began_ns, change.began_ns)
         else:
-            # meta.json ends a save, but eval.json follows other work.
-            wait_ns = SECOND_NS if is_result(change.key) else SETTLE_NS
+            wait_ns = SETTLE_NS if _may_end_save(change) else SECOND_NS
             if (change.began_ns if change.is_data else change.ended_ns) - ended_ns <= wait_ns:
                 ended_ns = max(ended_ns, change.ended_ns)
     return began_ns, max(began_ns, ended_ns)

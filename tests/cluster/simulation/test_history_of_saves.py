@@ -79,6 +79,7 @@ OTHER_WORK = {
     "one job after the other": ("zz1.pt !0 1s zz2.pt !0 1s zz3.pt !0", 3, None),
     "ranks with their own names": (saves("actor.pt 1:critic.pt"), 3, 10),
     "a validation": (saves("step_#/model.pt 12s step_#/preds.npz step_#/eval.json"), 3, 22),
+    "a score of any name": (saves("step_#/model.pt 12s step_#/fid.json"), 3, 22),
     "a directory for each epoch": (
         saves("epoch_#/args.json 12s epoch_#/model.pt", pause_s=0),
         3,
