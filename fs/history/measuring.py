@@ -218,7 +218,8 @@ def _checkpoint_of(key: str, group_of: GroupOf) -> str:
 def _may_end_save(change: Write) -> bool:
     """Returns True for a rename, `done` or meta.json. After a pause, eval.json or fid.txt follows other work."""
     name = change.key.rpartition("/")[2]
-    is_small_text = change.kind is Kind.FILE and change.size > 0 and not change.is_data
+    has_text = change.size > 0 or change.is_open
+    is_small_text = change.kind is Kind.FILE and has_text and not change.is_data
     is_marker = "." not in name or "meta" in name or bool(FINAL_MARKERS.fullmatch(name))
     return not is_result(name) and (not is_small_text or is_marker or is_named_like_state(name))
 
