@@ -131,7 +131,9 @@ class ThinDisk(LoopDisk):
 
     def lose_writes(self) -> None:
         with open(self._pool / "ballast", "wb") as file:
-            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(self._pool).free)
+            while free_bytes := shutil.disk_usage(self._pool).free:
+                with contextlib.suppress(OSError):  # a write-back has taken some of them
+                    os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), free_bytes)
 
     def keep_writes(self) -> None:
         (self._pool / "ballast").unlink()

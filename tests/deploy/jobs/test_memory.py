@@ -352,7 +352,7 @@ def test_next_job_on_the_node_uploads_from_the_overflow(site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("later_work", ["by hand", "job on another node"])
+@pytest.mark.parametrize("later_work", ["by hand", "job on another node", "idle job"])
 def test_outdated_start_keeps_its_unsaved_overflow(site, request, later_work):
     (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
     # there is room for three copies, so the second upload fails
@@ -366,16 +366,19 @@ def test_outdated_start_keeps_its_unsaved_overflow(site, request, later_work):
     task.kill_all()
     assert len(overflow_files(site)) == 2
     subprocess.run(["mount", "-oremount,size=200m", site.store], check=True)
-    if later_work == "by hand":
+    if later_work == "idle job":
+        site.start("true", *options, node="b").succeeds()
+    if later_work != "job on another node":
         (site.store / "kept.pt").write_text("later\n")
     else:
         site.start('echo later > "$CKPTFS_DIR/kept.pt"', *options, node="b").succeeds()
     script = 'cd "$CKPTFS_DIR"; grep -x later kept.pt; cmp "$SHARED/data" stored.pt'
     output = site.start(script, *options).succeeds()
-    (kept,) = task.node.run_dir.glob("*/arena/unsaved/*")
-    assert str(kept.parent) in output and kept.name == "kept.pt" and kept.read_bytes() == data
-    assert overflow_files(site) == [kept.resolve()]
-    task.node.cli("umount", kept.parents[2].name, "--discard", "--force")
+    if later_work != "job on another node":  # its save of that name supersedes this one
+        (kept,) = task.node.run_dir.glob("*/arena/unsaved/*")
+        assert str(kept.parent) in output and kept.name == "kept.pt" and kept.read_bytes() == data
+        assert overflow_files(site) == [kept.resolve()]
+        task.node.cli("umount", kept.parents[2].name, "--discard", "--force")
     assert not list(site.store.glob(".ckptfs-tier/overflow-*"))
     assert (site.store / "kept.pt").read_text() == "later\n"
     assert (site.store / "stored.pt").read_bytes() == data
