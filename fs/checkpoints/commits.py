@@ -47,10 +47,15 @@ def with_commits(
     saves, usual = [], set[str]()
     for position, save in enumerate(job.saves, 1):
         following = next((one for one in job.saves[position:] if one.kind & save.kind), None)
-        commit_ns = max((one.at_ns for one in commits if _ends(one, save, following)), default=0)
-        if not commit_ns:
+        ends_ns = [one.at_ns for one in commits if _ends(one, save, following)]
+        if not ends_ns:
             saves.append(save)
             continue
+        # `latest` is set again after slot_b/, but that ends no file of slot_a/.
+        first_ns = min((at for at in ends_ns if at >= _last_begun_ns(save)), default=math.inf)
+        others_ns = (one.began_ns for one in job.saves[position:] if one.began_ns > first_ns)
+        until_ns = min(others_ns, default=math.inf)
+        commit_ns = max(at for at in ends_ns if at < until_ns)
         next_ns = following.large[0].began_ns if following else math.inf
         period = [file for file in files if save.began_ns <= file.began_ns < next_ns]
         writes = _with_late_files(save.writes, period, commit_ns)
@@ -61,6 +66,10 @@ def with_commits(
         # The job has resumed from a committed save.
         usual = set(map(role_in_job, job.loaded))
     return job._replace(saves=_with_uncommitted(saves, usual, commits)) if usual else job
+
+
+def _last_begun_ns(save: Burst) -> int:
+    return max((one.began_ns for one in save.large if not is_best(one.key)), default=save.began_ns)
 
 
 def _commits_of(written: list[Write], found: list[Commit]) -> list[Commit]:

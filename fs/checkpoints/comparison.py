@@ -237,7 +237,12 @@ class ComparedSave:
                 new[write.key].append(write)
             elif write.began_ns > before.began_ns - lead_ns:
                 old[write.key] += 1
-        return [files[0] for key, files in new.items() if len(files) == old[key] == 1]
+        # slot_a/state.json stays with its weights, however soon best.pt follows.
+        earlier = self.job.saves[: self.job.saves.index(self.save)]
+        whole = (one for one in earlier if not all(self.job.is_best(w.key) for w in one.large))
+        staying = {write for save in whole for write in save.writes}
+        once = (files[0] for key, files in new.items() if len(files) == old[key] == 1)
+        return [write for write in once if write not in staying]
 
     # contents
 
