@@ -189,14 +189,17 @@ class _Divider:
     def divide(self) -> list[Burst]:
         large = list(filter(self._is_large, self._writes))
         rounds = self._rounds(large)
-        rounds = self._turns_beside_best(large) or _in_turns(rounds) or rounds
+        turns = self._turns_beside_best(large) or _in_turns(rounds)
+        rounds = turns or rounds
         self._add_small_writes(rounds)
         saves = []
         for position, writes in enumerate(rounds):
             others = [*rounds[:position][-2:], *rounds[position + 1 : -1]][:2]
+            if turns:  # a slot is unlike its neighbours
+                others = [self._first_like(writes, rounds)]
             saves += self._without_extras(writes, others or rounds[position + 1 :])
         bursts: list[Burst] = []
-        for writes in saves:
+        for writes in (step for save in saves for step in self._by_steps(save)):
             before = bursts[-1].large if bursts else []
             bursts.append(Burst(self._without_results(writes, before), self._large_roles))
         return sorted(bursts, key=lambda burst: burst.began_ns)
@@ -411,7 +414,8 @@ class _Divider:
             elif group is not None:
                 is_start = group.series in series and group.name not in checkpoints
             else:
-                is_start = is_usual and (len(rounds) > 1 or write.kind is Kind.DIRECTORY)
+                has_begun = write.kind is Kind.DIRECTORY or write.began_ns < self._staged_ns
+                is_start = is_usual and (len(rounds) > 1 or has_begun)
             if is_start:
                 return self._with_removal(tail, position, rounds[-1])
         return len(tail)
@@ -428,6 +432,11 @@ class _Divider:
         return first if any(_removes(write, save) for write in tail[first:start]) else start
 
     # saves
+
+    def _first_like(self, writes: list[Write], rounds: list[list[Write]]) -> list[Write]:
+        """Returns the first round with some of the same weights, which may be that of *writes*."""
+        keys = {one.key for one in writes if self._is_large(one) and not is_best(one.key)}
+        return next((other for other in rounds if any(one.key in keys for one in other)), writes)
 
     def _without_extras(self, writes: list[Write], others: list[list[Write]]) -> list[list[Write]]:
         """Splits off large files that come at a time of their own, and that *others* rounds lack: an export."""
@@ -463,6 +472,30 @@ class _Divider:
             return [*saves[1:-1], sorted(saves[-1] + usual, key=lambda write: write.began_ns)]
         return saves
 
+    def _by_steps(self, writes: list[Write]) -> list[list[Write]]:
+        """Splits delta_300.pt and manifest.json from a much later base_400.pt, if those names are unknown."""
+        steps: list[list[Write]] = []
+        for part in _between_pauses(writes, MIN_TURN_NS) if writes else ():
+            if steps and not self._is_next_step(Burst(steps[-1], self._large_roles), part):
+                steps[-1] += part
+            else:
+                steps.append(part)
+        return steps
+
+    def _is_next_step(self, save: Burst, part: list[Write]) -> bool:
+        new = next(filter(self._is_large, part), None)
+        if new is None or new.replaced_ns is not None or new.role in save.kind:
+            return False
+        if self._groups[new.key] or not any("#" not in role_in_job(key) for key in save.ending):
+            return False
+        old = [int(number) for one in save.large for number in _NUMBER.findall(one.key)[-1:]]
+        is_own = any(one.writer == new.writer for one in save.large)
+        return (
+            is_own
+            and bool(old)
+            and any(int(one) > max(old) for one in _NUMBER.findall(new.key)[-1:])
+        )
+
     def _continues(self, save: list[Write], large: list[Write]) -> bool:
         """Returns whether late files belong to the same checkpoint as a save, or come from another of its ranks."""
         checkpoints = set(map(self._checkpoint, filter(self._is_large, save))) - {""}
@@ -487,6 +520,8 @@ class _Divider:
             margin_ns, _margin_ns(before or large)
         )
         until_ns = max(write.ended_ns for write in large) + margin_ns
+        # The directory of a first save may be that of the whole run.
+        homes = tuple(one.key for one in writes if before and _makes_home(one, large[0]))
         kept: list[Write] = []
         lacks_last_file: bool | None = None
         for write in writes:
@@ -496,7 +531,7 @@ class _Divider:
             if is_late and lacks_last_file is None:
                 lacks_last_file = bool(objection(one.key for one in kept if one.kind is Kind.FILE))
             if write.ended_ns < since_ns:
-                is_kept = self._is_preparing(write)
+                is_kept = self._is_preparing(write) or write.key.startswith(homes)
             else:
                 is_kept = not is_late or lacks_last_file or self._ends_a_save(write)
             if is_kept:
@@ -510,6 +545,12 @@ class _Divider:
             is_large = role_in_job(write.source or write.key) in self._large_roles
             return is_large or (write.kind is Kind.DELETE and self._groups[write.key] is not None)
         return bool(self._checkpoint(write))
+
+
+def _makes_home(change: Write, weights: Write) -> bool:
+    """Returns whether a change makes the numbered directory of some weights, such as v2/."""
+    is_above = change.kind is Kind.DIRECTORY and weights.key.startswith(change.key)
+    return is_above and _NUMBER.search(change.key.split("/")[-2]) is not None
 
 
 def _is_numbered_like(change: Write, earlier: Write, later: Write) -> bool:

@@ -11,13 +11,15 @@ from __future__ import annotations
 import dataclasses
 import math
 import posixpath
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst, under_final_names
 from fs.checkpoints.jobs import WritingJob
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best
+from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.writes import Kind, Write, role_in_job
 
 
@@ -65,7 +67,40 @@ def with_commits(
     if not usual and commits:
         # The job has resumed from a committed save.
         usual = set(map(role_in_job, job.loaded))
-    return job._replace(saves=_with_uncommitted(saves, usual, commits)) if usual else job
+    if not usual:
+        return job
+    saves = _with_uncommitted(saves, usual, commits)
+    return job._replace(saves=_with_begun_save(saves, files, commits))
+
+
+def _with_begun_save(saves: list[Burst], files: list[Write], commits: list[Commit]) -> list[Burst]:
+    """Adds a save that has only its state.json so far. That file came once, shortly before the last committed one."""
+    times_ns = sorted(one.at_ns for one in commits if one.is_own)
+    at = max((at for at, save in enumerate(saves) if save.large), default=-1)
+    if at < 0 or not (saves[at].is_committed and times_ns):
+        return saves
+    last, commit_ns = saves[at], times_ns[-1]
+    since_ns = max((at_ns for at_ns in times_ns if at_ns < last.began_ns), default=0)
+    versions = defaultdict(list)
+    for file in files:
+        is_state = is_named_like_state(file.key) and not (file.is_data or is_tracker(file.key))
+        if is_state and file.began_ns > since_ns:
+            versions[file.key].append(file)
+    begun = {
+        old: new
+        for old, new in (pair for pair in versions.values() if len(pair) == 2)
+        if old.ended_ns <= _last_begun_ns(last)
+        and 0 < commit_ns - old.began_ns < new.began_ns - commit_ns
+    }
+    if not begun:
+        return saves
+    later = {*begun.values(), *(write for save in saves[at + 1 :] for write in save.writes)}
+    whole = dataclasses.replace(last, writes=_in_order({*begun, *last.writes} - later))
+    return [*saves[:at], whole, Burst(_in_order(later), last.large_roles, is_committed=False)]
+
+
+def _in_order(writes: set[Write]) -> list[Write]:
+    return sorted(writes, key=lambda write: (write.began_ns, write.key))
 
 
 def _last_begun_ns(save: Burst) -> int:

@@ -182,11 +182,16 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         # shard_4.bin or preds_5.npz is torn, and the files before it are finished work.
         # A lost one stays and gives EIO, because nobody would miss it.
         return [] if is_lost else [file]
+    if not is_lost and case.job.is_best(file.key) and _is_whole_without_best(case):
+        return [write for write in save.writes if case.job.is_best(write.key)]
     if file.role in save.after_commit:
         # The job writes export.pt after meta.json, so the save is complete without it.
         return [file]
     if is_lost and _is_first_attempt(case):
         return _since_loss(case)
+    if not (case.has_precedent or is_lost) and file.replaced_ns is not None:
+        # The first save in slot_b/ has torn `latest`.
+        return [file]
     if not case.has_precedent:
         # `cp -r` has lost 5/model.pt. Its other files stay, but 5/done must not outlive the weights.
         lost = [weights for weights in save.large if weights in case.facts.lost]
@@ -194,6 +199,18 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         markers = [one for one in save.files.values() if one.began_ns >= ended_ns and not one.size]
         return lost + markers if lost and markers else []
     return list(dict.fromkeys([*_whole_save(case), file]))
+
+
+def _is_whole_without_best(case: ComparedSave) -> bool:
+    own = [file for file in case.save.files.values() if not case.job.is_best(file.key)]
+    if case.save.is_committed is False or {*own}.isdisjoint(case.save.large):
+        return False
+    if not case.save.ending and any(file.replaced_ns is not None for file in own):
+        return False  # nothing shows that last.pt is meant without best.pt
+    # Only its best.pt may make slot_a/ the precedent of slot_b/.
+    is_alike = any(file.role in case.usual for file in own if file in case.save.large)
+    is_whole = not case.missing if is_alike else bool(case.save.ending)
+    return is_whole and not any(_how_torn(case, file) for file in own)
 
 
 def _is_first_attempt(case: ComparedSave) -> bool:

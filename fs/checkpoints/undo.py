@@ -195,6 +195,8 @@ class _Undo:
         self._later = [] if skipped or base.save is None else self._saves_since(base.save)
         for save in self._later:
             self._advance_to(save)
+        if base.save is not None and not skipped:
+            self._needed = self._deleted_beside(base.save) | self._needed
         self._restored: dict[str, SavedFile] = {}
         self._aside: dict[str, SavedFile] = {}
 
@@ -306,8 +308,21 @@ class _Undo:
         """Returns the intact saves of other names that have ended as the base has: slot_a/ has set `latest` too."""
         until_ns = min((write.began_ns for write in self._decision.writes), default=0)
         later = (one for one in self._job.saves if base.ended_ns < one.ended_ns <= until_ns)
-        alike = (one for one in later if one.ending & base.ending)
+        closed = (one for one in later if not any(write.is_open for write in one.writes))
+        alike = (one for one in closed if one.ending & base.ending or _replaces(one, base))
         return [one for one in alike if all(self._files_of(one, one.files).values())]
+
+    def _deleted_beside(self, base: Burst) -> dict[str, SavedFile | None]:
+        """Returns what the undone save has deleted of the last saves of other names. A pause may have divided one."""
+        deleted = {write.key for write in self._writes if write.kind is Kind.DELETE}
+        began_ns = min(write.began_ns for write in self._writes) if deleted else 0
+        found, roles = {}, set(base.kind)
+        for save in reversed(self._job.saves):
+            if save.ended_ns <= began_ns and not save.kind & roles:
+                roles |= save.kind
+                if all((files := self._files_of(save, deleted)).values()):
+                    found.update(files)
+        return found
 
     def _advance_to(self, save: Burst) -> None:
         """Makes the end of a later save the state that returns."""
@@ -475,11 +490,16 @@ class _Undo:
         in_use = {
             above for key in (*self._needed, *self._restored) for above in _directories_above(key)
         }
+        returning = {file.id for file in self._restored.values()}
+        files = (file for save in self._job.saves for file in save.files.values())
+        staged = {role_in_job(file.source) for file in files if file.source}
         for key in directories_of(self._writes, scene.group_of) - in_use:
             is_checkpoint = scene.group_of(key) is not None
             if key in scene.now and all(
                 file.key in self._aside
                 or has_temporary(file.key.removeprefix(key))
+                or role_in_job(file.key) in staged
+                or (file.id in returning and self._is_passing(key))
                 or self._was_left_open(file, self._job.writers)
                 or (
                     is_checkpoint
@@ -489,6 +509,10 @@ class _Undo:
             ):
                 entries[key] = scene.now[key]
         return outermost(entries)
+
+    def _is_passing(self, directory: str) -> bool:
+        """Returns whether an earlier save has removed previous/ at its end. The next rename expects that name free."""
+        return directory in self._removals and self._removals[directory] not in self._writes
 
     def _was_left_open(self, file: SavedFile, writers: Iterable[Writer]) -> bool:
         last = self._scene.last_write(file)
@@ -502,6 +526,13 @@ class _Undo:
         )
 
 
+def _replaces(save: Burst, other: Burst) -> bool:
+    """Returns whether a save has deleted its predecessor, and weights of *other* with it."""
+    deletions = [write for write in save.writes if write.kind is Kind.DELETE]
+    has_other = any(write.key in other.files and write.role in other.kind for write in deletions)
+    return has_other and any(write.role in save.kind for write in deletions)
+
+
 def directories_of(writes: Iterable[Write], group_of: GroupOf) -> set[str]:
     """Returns the directories that changes have made, and those of the checkpoints that they have added to."""
     directories = set()
@@ -511,7 +542,8 @@ def directories_of(writes: Iterable[Write], group_of: GroupOf) -> set[str]:
         )
         if group is not None and group.entry != write.key:
             directories.add(group.entry + "/")
-        if write.kind is Kind.DIRECTORY:
+        is_new_name = write.kind is Kind.MOVE and write.key.endswith("/")
+        if write.kind is Kind.DIRECTORY or (is_new_name and not group_of(write.key)):
             directories.add(write.key)
     return directories
 

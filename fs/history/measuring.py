@@ -15,7 +15,7 @@ from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import is_result, jobs_in
+from fs.checkpoints.names import is_best, is_result, jobs_in
 from fs.checkpoints.records import replace
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId
 from fs.history.dividing import SETTLE_NS, Writers, by_job, saves_in
@@ -105,7 +105,10 @@ class SaveWindow:
             save
             for save, burst in self._measured
             if not any(
-                one.rstrip("/") in paths for key in burst.files for one in directories_up(key)
+                one.rstrip("/") in paths
+                for key in burst.files
+                if save.is_extra or not is_best(key)
+                for one in directories_up(key)
             )
         ]
 

@@ -41,6 +41,6 @@ def test_a_new_mount_takes_back_the_half_save_of_a_forced_cut(force, seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(3000, 3009))
+@pytest.mark.parametrize("seed", [*range(3000, 3009), 11042])
 def test_a_killed_job_with_a_commit_resumes(seed):
     assert not simulate(JobScript(seed, has_commit=True), "job")["mount"].faults

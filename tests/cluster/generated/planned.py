@@ -1,0 +1,116 @@
+"""Kills a generated job at any call, and plans its recovery with the pure rules alone. Every old version can return.
+
+That is a hundred times faster than the virtual clock, but has no keeper, no lessons about names, and no lost files.
+"""
+
+import functools
+import signal
+import stat
+
+from fs.checkpoints.commits import with_commits
+from fs.checkpoints.comparison import Facts
+from fs.checkpoints.jobs import job_of
+from fs.checkpoints.last_save import decide
+from fs.checkpoints.names import is_staged, recognise
+from fs.checkpoints.records import SavedFile, replace
+from fs.checkpoints.undo import Scene, UndoRefusal, plan_undo
+from fs.checkpoints.writes import Kind, Write, Writer
+from fs.policy.rules import is_commit
+from tests.cluster.generated.trees import DIRECTORY, TORN, below
+
+group_of = functools.cache(recognise)
+
+
+def to_ns(at_s):
+    return int((1000 + at_s) * 1e9)
+
+
+class RecordedJob:
+    """The files and the record of writers after the first *done* calls of a script."""
+
+    def __init__(self, script, done):
+        self._script = script
+        self._now, self._contents, self._closed, self._writes = {}, {}, [], {}
+        self._last_of = {}  # by inode: the number of the call that has opened it
+        for number, call in enumerate(script.calls[:done], 1):
+            if call.kind not in ("log", "wait"):
+                self._make(number, call)
+
+    def _put(self, key, ino, at_ns, contents, size=0):
+        mode = stat.S_IFDIR if contents == DIRECTORY else stat.S_IFREG
+        self._now[key] = file = SavedFile(key, ino, at_ns, size, at_ns, mode | 0o755, 0, 0)
+        self._contents[file.id] = contents
+        self._closed += [file] * (contents != TORN)
+
+    def _make(self, number, call):
+        now, at_ns, contents = self._now, to_ns(call.at_s), call.argument
+        slash = "/" * (call.kind == "mkdir" or call.path + "/" in now)
+        key = (call.argument if call.kind == "rename" else call.path) + slash
+        old = now.get(key)
+        ino, replaced_ns = (old.ino, old.mtime_ns) if old else (number, None)
+        write = Write((0, call.process), Kind.FILE, key, at_ns, at_ns, ino, 0, replaced_ns)
+        match call.kind:
+            case "open":
+                self._put(key, ino, at_ns, TORN, size := (contents.size or len(contents.text)) // 2)
+                write, self._last_of[ino] = replace(write, size=size, is_open=True), number
+            case "close":
+                self._put(key, ino, at_ns, contents, size := contents.size or len(contents.text))
+                number = self._last_of[ino]
+                write = replace(self._writes[number], size=size, ended_ns=at_ns, is_open=False)
+            case "symlink":
+                self._put(key, ino, at_ns, contents, len(contents.text))
+                write = replace(write, kind=Kind.LINK)
+            case "mkdir":
+                self._put(key, ino, at_ns, DIRECTORY)
+                write = replace(write, kind=Kind.DIRECTORY, ino=0)
+            case "rename":
+                for path in below(now, call.path):
+                    new = call.argument + path.removeprefix(call.path)
+                    now[new] = replace(now.pop(path), key=new)
+                    self._closed.append(now[new])
+                write = replace(write, kind=Kind.MOVE, ino=now[key].ino, source=call.path + slash)
+            case _:
+                write = replace(write, kind=Kind.DELETE, size=now.pop(key).size)
+        self._writes[number] = write
+
+    def decision(self, killed_s):
+        writers = {}
+        for rank in range(self._script.habits.ranks):
+            own = tuple(one for one in self._writes.values() if one.writer == (0, rank))
+            life = to_ns(0), None, to_ns(killed_s), signal.SIGKILL
+            writers[0, rank] = Writer((0, rank), rank + 1, "python", *life, writes=own)
+        commit = self._script.habits.rule().get("commit", "")
+
+        def ends_save(key):
+            return bool(commit) and is_commit(commit, key) and not is_staged(key)
+
+        job = with_commits(job_of(writers[0, 0], writers, group_of, ends_save), ends_save, [])
+        return decide(job, Facts(group_of=group_of, commit=commit))
+
+    def tree_after(self, decision):
+        """Returns the contents by path after the recovery; None if that changes nothing."""
+        now = dict(self._now)
+        scene = Scene(
+            now,
+            {
+                key: [now[path] for path in below(now, key[:-1]) if not path.endswith("/")]
+                for key in now
+                if key.endswith("/")
+            },
+            own=[],
+            others=[],
+            unrecorded=[],
+            is_lost=lambda file: False,
+            last_write=lambda file: self._writes.get(self._last_of.get(file.ino)),
+            group_of=group_of,
+            unproven=self._closed,
+        )
+        if not decision.writes or isinstance(plan := plan_undo(decision, scene), UndoRefusal):
+            return None
+        for entry in plan.aside:
+            for path in below(now, entry.key.rstrip("/")):
+                del now[path]
+        now |= {file.key: file for file, _ in plan.restored}
+        above = {key[: at + 1] for key in now for at, letter in enumerate(key) if letter == "/"}
+        tree = {key: self._contents[file.id] for key, file in now.items()}
+        return tree | dict.fromkeys(above, DIRECTORY)
