@@ -315,6 +315,10 @@ class Node:
         await self._call(truncate)
 
     async def rename(self, old: str, new: str, op: Op = ROOT) -> None:
+        if old == new:  # the kernel only looks the name up
+            await self._call(lambda: self._find(old))
+            return
+
         async def rename() -> None:
             await self._vfs.rename(await self._place(old), await self._place(new), 0, op)
 
