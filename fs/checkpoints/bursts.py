@@ -199,7 +199,7 @@ class _Divider:
                 others = [self._first_like(writes, rounds)]
             saves += self._without_extras(writes, others or rounds[position + 1 :])
         bursts: list[Burst] = []
-        for writes in (step for save in saves for step in self._by_steps(save)):
+        for writes in saves:
             before = bursts[-1].large if bursts else []
             bursts.append(Burst(self._without_results(writes, before), self._large_roles))
         return sorted(bursts, key=lambda burst: burst.began_ns)
@@ -414,7 +414,8 @@ class _Divider:
             elif group is not None:
                 is_start = group.series in series and group.name not in checkpoints
             else:
-                has_begun = write.kind is Kind.DIRECTORY or write.began_ns < self._staged_ns
+                has_begun = write.began_ns < self._staged_ns and is_named_like_state(write.key)
+                has_begun = write.kind is Kind.DIRECTORY or (has_begun and not is_result(write.key))
                 is_start = is_usual and (len(rounds) > 1 or has_begun)
             if is_start:
                 return self._with_removal(tail, position, rounds[-1])
@@ -471,30 +472,6 @@ class _Divider:
         if len(saves) > 1 and not any(map(self._is_large, usual)):
             return [*saves[1:-1], sorted(saves[-1] + usual, key=lambda write: write.began_ns)]
         return saves
-
-    def _by_steps(self, writes: list[Write]) -> list[list[Write]]:
-        """Splits delta_300.pt and manifest.json from a much later base_400.pt, if those names are unknown."""
-        steps: list[list[Write]] = []
-        for part in _between_pauses(writes, MIN_TURN_NS) if writes else ():
-            if steps and not self._is_next_step(Burst(steps[-1], self._large_roles), part):
-                steps[-1] += part
-            else:
-                steps.append(part)
-        return steps
-
-    def _is_next_step(self, save: Burst, part: list[Write]) -> bool:
-        new = next(filter(self._is_large, part), None)
-        if new is None or new.replaced_ns is not None or new.role in save.kind:
-            return False
-        if self._groups[new.key] or not any("#" not in role_in_job(key) for key in save.ending):
-            return False
-        old = [int(number) for one in save.large for number in _NUMBER.findall(one.key)[-1:]]
-        is_own = any(one.writer == new.writer for one in save.large)
-        return (
-            is_own
-            and bool(old)
-            and any(int(one) > max(old) for one in _NUMBER.findall(new.key)[-1:])
-        )
 
     def _continues(self, save: list[Write], large: list[Write]) -> bool:
         """Returns whether late files belong to the same checkpoint as a save, or come from another of its ranks."""

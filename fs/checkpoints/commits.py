@@ -18,7 +18,7 @@ from typing import NamedTuple
 from fs.checkpoints.bursts import Burst, under_final_names
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import is_best
+from fs.checkpoints.names import is_best, is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.writes import Kind, Write, role_in_job
 
@@ -70,11 +70,13 @@ def with_commits(
     if not usual:
         return job
     saves = _with_uncommitted(saves, usual, commits)
-    return job._replace(saves=_with_begun_save(saves, files, commits))
+    return job._replace(saves=_with_begun_save(saves, files, commits, job.first_end.ended_ns))
 
 
-def _with_begun_save(saves: list[Burst], files: list[Write], commits: list[Commit]) -> list[Burst]:
-    """Adds a save that has only its state.json so far. That file came once, shortly before the last committed one."""
+def _with_begun_save(
+    saves: list[Burst], files: list[Write], commits: list[Commit], ended_ns: int
+) -> list[Burst]:
+    """Adds a save that the job has begun with state.json as it began the last one, if it has ended soon after."""
     times_ns = sorted(one.at_ns for one in commits if one.is_own)
     at = max((at for at, save in enumerate(saves) if save.large), default=-1)
     if at < 0 or not (saves[at].is_committed and times_ns):
@@ -84,13 +86,14 @@ def _with_begun_save(saves: list[Burst], files: list[Write], commits: list[Commi
     versions = defaultdict(list)
     for file in files:
         is_state = is_named_like_state(file.key) and not (file.is_data or is_tracker(file.key))
-        if is_state and file.began_ns > since_ns:
+        if is_state and not is_result(file.key) and file.began_ns > since_ns:
             versions[file.key].append(file)
     begun = {
         old: new
         for old, new in (pair for pair in versions.values() if len(pair) == 2)
         if old.ended_ns <= _last_begun_ns(last)
         and 0 < commit_ns - old.began_ns < new.began_ns - commit_ns
+        and ended_ns - new.began_ns < 2 * (commit_ns - old.began_ns)
     }
     if not begun:
         return saves

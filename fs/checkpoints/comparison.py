@@ -237,10 +237,10 @@ class ComparedSave:
                 new[write.key].append(write)
             elif write.began_ns > before.began_ns - lead_ns:
                 old[write.key] += 1
-        # slot_a/state.json stays with its weights, however soon best.pt follows.
-        earlier = self.job.saves[: self.job.saves.index(self.save)]
-        whole = (one for one in earlier if not all(self.job.is_best(w.key) for w in one.large))
-        staying = {write for save in whole for write in save.writes}
+        # slot_a/state.json stays with its weights, however soon a best.pt follows.
+        is_best = all(self.job.is_best(file.key) for file in self.save.large)
+        earlier = self.job.saves[: self.job.saves.index(self.save)] if is_best else []
+        staying = {write for save in earlier for write in save.writes}
         once = (files[0] for key, files in new.items() if len(files) == old[key] == 1)
         return [write for write in once if write not in staying]
 

@@ -202,15 +202,15 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
 
 
 def _is_whole_without_best(case: ComparedSave) -> bool:
-    own = [file for file in case.save.files.values() if not case.job.is_best(file.key)]
-    if case.save.is_committed is False or {*own}.isdisjoint(case.save.large):
+    """Returns whether the job has set `latest` to a numbered checkpoint, and only then overwritten best.pt."""
+    save = case.save
+    best = [file for file in save.large if case.job.is_best(file.key)]
+    own = [file for file in save.files.values() if not case.job.is_best(file.key)]
+    if save.is_committed is False or case.missing or not any(map(is_tracker, save.ending)):
         return False
-    if not case.save.ending and any(file.replaced_ns is not None for file in own):
-        return False  # nothing shows that last.pt is meant without best.pt
-    # Only its best.pt may make slot_a/ the precedent of slot_b/.
-    is_alike = any(file.role in case.usual for file in own if file in case.save.large)
-    is_whole = not case.missing if is_alike else bool(case.save.ending)
-    return is_whole and not any(_how_torn(case, file) for file in own)
+    if any(file.replaced_ns is None for file in best) or any(_how_torn(case, one) for one in own):
+        return False
+    return all(case.facts.group_of(file.key) for file in save.large if file not in best)
 
 
 def _is_first_attempt(case: ComparedSave) -> bool:

@@ -512,7 +512,8 @@ class _Undo:
 
     def _is_passing(self, directory: str) -> bool:
         """Returns whether an earlier save has removed previous/ at its end. The next rename expects that name free."""
-        return directory in self._removals and self._removals[directory] not in self._writes
+        removal, began_ns = self._removals.get(directory), self._writes[0].began_ns
+        return removal is not None and removal.began_ns < began_ns - SECOND_NS
 
     def _was_left_open(self, file: SavedFile, writers: Iterable[Writer]) -> bool:
         last = self._scene.last_write(file)

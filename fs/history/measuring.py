@@ -87,6 +87,8 @@ class SaveWindow:
         self._unfinished_ns = set()
         for save, burst in self._measured:
             unclosed = [write.key for write in burst.large if write.is_open]
+            if not save.is_extra and all(self._writers[one.writer].ended_ns for one in burst.large):
+                unclosed = [key for key in unclosed if not is_best_copy(key, group_of)]
             if unclosed and not save.is_broken:
                 if not all(is_best_copy(key, group_of) for key in unclosed):
                     self._unfinished_ns.add(save.began_ns)

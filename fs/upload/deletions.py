@@ -36,9 +36,10 @@ ReplacedObjects = Mapping[KeptSeries, list[StoredObject]]
 
 def follows_successor(writers: KnownWriters, deletion: Write, saved_ns: int, size: int) -> bool:
     """Returns whether a process had saved weights of that size again before it deleted a file. An export is no save."""
-    deleter, (home, name) = writers.get(deletion.writer), posixpath.split(deletion.key)
+    deleter, home = writers.get(deletion.writer), posixpath.dirname(deletion.key)
+    original = writers.last_write(deletion.ino) or deletion  # it may have been renamed
     return deleter is not None and any(
-        posixpath.basename(one.key) == name
+        one.role == original.role
         or (posixpath.dirname(one.key) == home and "#" in posixpath.basename(one.role))
         for one in deleter.writes
         if saved_ns < one.began_ns < deletion.began_ns

@@ -58,6 +58,8 @@ STORIES = {
     " epoch_1.pt latest=epoch_1.pt 10s | -step_3.pt step_5.pt... !kill",
     "a second save under a temporary name": "w.pt.tmp w.pt.tmp>step_1.pt 90s | -step_1.pt +w.pt.tmp !kill",
     "a deletion without a second save": "w.pt.tmp w.pt.tmp>step_1.pt 90s -step_1.pt | +x.pt.tmp !kill",
+    "a late state after a best model": f"{saves('a.pt best.pt 3s state.json', pause_s=30)} | a.pt best.pt... !kill",
+    "a state beside an export": f"{saves('state.json 3s a.pt', pause_s=30)} | state.json +export.pt 3s a.pt... !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }

@@ -246,7 +246,10 @@ INTERRUPTED = {
     "a slow rank": (f"{saves('a_0.pt 1s 1:a_1.pt')} a_0.pt 1s 1:a_1.pt... 70s 1:!kill !kill", 3),
     "undone after exit 0": (f"{saves(PAIR)} {PAIR}... 9s !0", 3),
     "undone for best.pt": (f"{saves('last.pt 1s best.pt')} last.pt 1s best.pt... 70s !kill", 3),
-    "only best.pt": (f"{saves('step_#.pt best.pt')} step_4.pt best.pt... 70s !kill", 4),
+    "only best.pt": (
+        f"{saves('step_#.pt latest=# best.pt')} step_4.pt latest=4 best.pt... 70s !kill",
+        4,
+    ),
     "only an export": (f"{saves(PAIR)} {PAIR} 1s export.pt... 70s !kill", 4),
 }
 
