@@ -23,6 +23,7 @@ def main():
     parser.add_argument("--nodes", type=int, help="default: 3 with --lose one, else a single mount")
     parser.add_argument("--commit", action="store_true", help="declare the last file of each save")
     parser.add_argument("--force", choices=FORCES, help="leave the run no pause for a cut")
+    parser.add_argument("--run", action="store_true", help="cut the whole mount, as `run` does")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
@@ -33,7 +34,7 @@ def main():
         if is_traced:
             print(vars(script.habits))
         for place, one in simulate(
-            script, options.lose, options.nodes, is_traced=is_traced
+            script, options.lose, options.nodes, is_traced=is_traced, is_one_unit=options.run
         ).items():
             places[place].append(one)
             if one.faults or is_traced:

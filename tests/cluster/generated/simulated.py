@@ -14,12 +14,12 @@ PEERS_FASTER = 10  # than the store
 RESTART_S, PATIENCE_S = 20, 40
 
 
-def simulate(script, loss, nodes=None, *, is_traced=False):
-    """Returns a judgement for each place in which a restarted job could look."""
+def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False):
+    """Returns a judgement for each place in which a restarted job could look. *is_one_unit*: as under `run`."""
     nodes = nodes or (3 if loss == "one" else 1)
     done = len(script.calls) if loss == "nothing" else script.stop
     views = run(
-        lambda cluster: _Play(cluster, script).run(loss, nodes, done),
+        lambda cluster: _Play(cluster, script).run(loss, nodes, done, is_one_unit),
         seed=script.seed,
         has_store=True,
         is_traced=is_traced,
@@ -50,9 +50,11 @@ class _Play:
         await cluster.network.travel()
         cluster.clock.touch()
 
-    async def run(self, loss, count, done):
+    async def run(self, loss, count, done, is_one_unit):
         cluster, script = self._cluster, self._script
         nodes = [await cluster.add() for _ in range(count)]
+        for node in nodes:
+            node.parts.uploads.differences.is_one_unit = is_one_unit
         if count > 1:
             await cluster.elected()
         for node in nodes if script.habits.force == "ram" else ():

@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.cluster.generated.habits import FORCES, MIXTURE
+from fs.upload.cuts import Cuts
+from tests.cluster.generated.habits import ERROR, FORCES, MIXTURE
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.simulated import LOSSES, simulate
 
@@ -44,3 +45,21 @@ def test_a_new_mount_takes_back_the_half_save_of_a_forced_cut(force, seed):
 @pytest.mark.parametrize("seed", [*range(3000, 3009), 11042])
 def test_a_killed_job_with_a_commit_resumes(seed):
     assert not simulate(JobScript(seed, has_commit=True), "job")["mount"].faults
+
+
+@pytest.mark.long
+def test_a_job_of_a_sweep_resumes_although_no_quiet_cut_has_a_save(monkeypatch):
+    """The last cut gives this job an error, and the last quiet one would start it anew."""
+    script, quiet, choose = JobScript(11, force="sweep"), [], Cuts.choose
+
+    def observed(cuts, unit):
+        choice = choose(cuts, unit)
+        if not (choice.wait_s or choice.is_forced):
+            quiet.extend(cuts._differences.units.get(unit, ()))
+        return choice
+
+    monkeypatch.setattr(Cuts, "choose", observed)
+    found = simulate(script, "all", is_one_unit=True)
+    assert (found["store"].loads, found["new mount"].loads) == (ERROR, 3)
+    assert "config.yaml" in quiet
+    assert not {path for save in (1, 2, 3) for path in script.habits.files(save)} & {*quiet}
