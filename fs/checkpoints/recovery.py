@@ -16,7 +16,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
-from fs.checkpoints.names import without_ranks
+from fs.checkpoints.comparison import DUE_NS
+from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.names import is_result, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.checkpoints.save import Save, SaveListing
 from fs.checkpoints.saves import SaveHistory
@@ -61,6 +63,13 @@ def plan_recovery(
     if _Planner(history, facts._replace(is_lost=lambda file: False)).broken:
         return plan
     return replace(plan, is_only_lost=True)
+
+
+def _is_state_of(file: SavedFile, others: Iterable[SavedFile]) -> bool:
+    """Returns whether a small file is named like state, and was written at the time of some weights."""
+    if file.is_data or is_result(file.key) or not is_named_like_state(file.key):
+        return False
+    return any(one.is_data and abs(one.mtime_ns - file.mtime_ns) <= DUE_NS for one in others)
 
 
 class _Planner:
@@ -170,7 +179,12 @@ class _Planner:
         def is_replaced(file: SavedFile, now: SavedFile) -> bool:
             if facts.is_lost(now) or file.key in writing:
                 return True
-            return now.id != file.id and is_of_save(now)
+            # A habit lacks state.json if that has come a little early once.
+            is_state = (
+                history.is_fixed and is_other_save and _is_state_of(now, save.written.values())
+            )
+            is_state = is_state and _is_state_of(file, back.files)
+            return now.id != file.id and (is_of_save(now) or is_state)
 
         kept = {file.key: file for file in back.files}
         replaced = [

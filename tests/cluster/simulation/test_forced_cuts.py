@@ -79,3 +79,15 @@ def test_a_finished_save_beside_another_run_stays(second):
         assert await tree_of(await replace_node(cluster, node)) == job.wanted
 
     run(story, **ALONE)
+
+
+@pytest.mark.parametrize(("name", "returns"), [("state.json", True), ("notes.txt", False)])
+def test_a_small_file_of_both_saves_returns_without_a_habit(name, returns):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await full_ram(cluster, node)
+        await job.play("notes.txt state.json 3s a.pt b.pt 30s state.json a.pt b.pt 30s")
+        await job.play(f"| {'' if returns else '+'}{name} a.pt b.pt... 30s")
+        assert await tree_of(await replace_node(cluster, node)) == job.wanted
+
+    run(story, **ALONE)
