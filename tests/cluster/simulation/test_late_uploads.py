@@ -100,7 +100,8 @@ def test_a_file_set_aside_is_uploaded_when_its_node_returns(fault, ending):
         if ending == "time":
             await cluster.sleep(6 * LEASE_S)
         elif ending == "umount":
-            await node.umount()
+            if (await node.umount(force=False)).unsaved:  # it does not trust etcd again yet
+                assert not (await node.umount()).unsaved
             assert not (await other.ask("wait")).unsaved
         elif ending == "wait elsewhere":
             await cluster.until(lambda: node.name in other.parts.cluster.names.membership.members)

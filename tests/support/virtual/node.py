@@ -122,9 +122,11 @@ class Node:
         shutil.rmtree(self.run_dir)
         await self.mount()
 
-    async def umount(self) -> Any:
-        """Drains the node and leaves. Returns the answer of the drain."""
+    async def umount(self, *, force: bool = True) -> Any:
+        """Drains the node and leaves; without *force*, only if no file is left. Returns the answer of the drain."""
         answer = await self.ask("drain")
+        if answer.unsaved and not force:
+            return answer
         await self._call(self.parts.leave)
         self.kill()
         await self.worker.ended.wait()
