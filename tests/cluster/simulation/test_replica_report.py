@@ -17,7 +17,10 @@ async def checked_summary(cluster, node):
     member = node.parts.cluster
     report = member.replicas.report
     await node.ask("status")
-    await cluster.sleep(2 * LEASE_S)
+    await cluster.sleep(2 * LEASE_S - 1)
+    count = None
+    while count != (count := len([line for line in cluster.log if "were lost" in line])):
+        await cluster.sleep(1)  # an old version that returns now is in the next report
     files, live = await node.worker.call(report.read), member.names.membership.arenas
     assert report.summary == await summarize(files, live, member.replicas.rules.replicas_of_path)
     return report.summary

@@ -7,5 +7,6 @@ from tests.fs.direct.test_other_suites import run_in_direct_lane
 pytestmark = [pytest.mark.mount, pytest.mark.long, pytest.mark.timeout(1200)]
 
 
-def test_generated_jobs_pass_in_the_direct_lane():
-    run_in_direct_lane("tests/cluster/generated/test_restarted.py", "--long")
+@pytest.mark.parametrize("kind", ["next_step", "[all-", "[nothing-"])
+def test_generated_jobs_pass_in_the_direct_lane(kind):
+    run_in_direct_lane("tests/cluster/generated/test_restarted.py", "--long", "-k", kind)
