@@ -508,7 +508,8 @@ class _Divider:
             if is_late and lacks_last_file is None:
                 lacks_last_file = bool(objection(one.key for one in kept if one.kind is Kind.FILE))
             if write.ended_ns < since_ns:
-                is_kept = self._is_preparing(write) or write.key.startswith(homes)
+                is_inside = write.key.startswith(homes) and not is_result(write.key)
+                is_kept = is_inside or self._is_preparing(write)
             else:
                 is_kept = not is_late or lacks_last_file or self._ends_a_save(write)
             if is_kept:

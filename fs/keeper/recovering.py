@@ -409,9 +409,8 @@ class Recoverer:
             return True
         run = directory_of(place.home) if series.record.is_fixed and replaces_home else place.home
         if series.record.is_fixed and run in removed and "#" in role_in_job(run.split("/")[-2]):
-            run = directory_of(
-                run
-            )  # 100/ above 100/actor/ is a save, whose name is not learned yet
+            # 100/ above 100/actor/ is a save, whose name is not learned yet.
+            run = directory_of(run)
         then = next((each for each in checkpoint.directories if each.key == run), None)
         now = self._names.find(run) if run else None
         if then is not None and (now is None or (then.ino and now.ino != then.ino)):

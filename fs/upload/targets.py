@@ -38,9 +38,7 @@ class StoreTargets:
         self._node_ids = transfer.index.node_ids
         self._schedule = schedule
         self._differences = schedule.differences
-        self._passed: set[SavedFile] = (
-            set()
-        )  # the largest file of each target that a cut has passed
+        self._passed: set[SavedFile] = set()  # the largest file of each passed target
 
     # single files
 
