@@ -83,6 +83,12 @@ def _is_news(decision: Decision, endings: Collection[Ending]) -> bool:
     return any(one.status == NODE_LOST or one.id in ended for one in (*job.writers, *job.helpers))
 
 
+def _names_only(pointer: SavedFile, group: Group, others: Collection[Group]) -> bool:
+    text = (pointer.text or b"").decode(errors="surrogateescape")
+    names = partial(mentions, pointer.key, text)
+    return names(group) and not any(map(names, others))
+
+
 class Recoverer:
     """Recovers series of *book*. Call its coroutines with the lock of the series. They raise CkptfsError, FsError."""
 
@@ -430,7 +436,7 @@ class Recoverer:
         return [each for each in checkpoint.files if each.key not in listed and not find(each.key)]
 
     def _with_pointers(self, series: KeptSeries, plan: Restoration) -> Restoration:
-        """Adds pointers that name a checkpoint which moves aside, and of which no earlier version is known."""
+        """Makes pointers name the checkpoint that returns, where the record of writers does not."""
         place = self._book.grouping.place
         _, back = place(plan.back.files[0].key if plan.is_of_series else plan.path)
         leaving = {group for entry in plan.aside if (group := place(entry.key)[1]) is not None}
@@ -444,6 +450,13 @@ class Recoverer:
             new = named and back and retarget(key, text, named, back)
             if new and key not in restored:
                 restored[key] = replace(tracker, text=new.encode(errors="surrogateescape"))
+            elif back and leaving and key in restored:
+                # With saves that overlap, `latest` gets to step_4/ only inside step_5/.
+                versions = (one for one in (tracker, *plan.back.pointers) if one.key == key)
+                own = (one for one in versions if _names_only(one, back, leaving))
+                restored[key] = max([restored[key], *own], key=lambda one: one.mtime_ns)
+                if restored[key] is tracker and not self._reviewer.is_lost(tracker):
+                    del restored[key]
         return replace(plan, restored=tuple((file, 0) for file in restored.values()))
 
     def _last_text(self, series: KeptSeries, key: str) -> tuple[str, Group | None]:

@@ -60,6 +60,8 @@ STORIES = {
     "a deletion without a second save": "w.pt.tmp w.pt.tmp>step_1.pt 90s -step_1.pt | +x.pt.tmp !kill",
     "a late state after a best model": f"{saves('a.pt best.pt 3s state.json', pause_s=30)} | a.pt best.pt... !kill",
     "a state beside an export": f"{saves('state.json 3s a.pt', pause_s=30)} | state.json +export.pt 3s a.pt... !kill",
+    "a pointer inside the next save": f"{saves('step_#/a.pt latest=step_#')} step_4/a.pt 10s"
+    " | step_5/a.pt... 1s +latest=step_4 1s !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
