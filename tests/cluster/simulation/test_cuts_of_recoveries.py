@@ -62,10 +62,17 @@ STORIES = {
     "a state beside an export": f"{saves('state.json 3s a.pt', pause_s=30)} | state.json +export.pt 3s a.pt... !kill",
     "a pointer inside the next save": f"{saves('step_#/a.pt latest=step_#')} step_4/a.pt 10s"
     " | step_5/a.pt... 1s +latest=step_4 1s !kill",
+    "an unknown pointer inside the next save": f"{saves('v#/a.pt CURRENT=v#')} v4/a.pt 10s"
+    " | v5/a.pt... 0.2s +CURRENT=v4 0.2s !kill",
+    "a best model inside a second save": "model.pt best.pt 3s optim.pt 30s | model.pt best.pt... !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
 FAULTS = {
+    "an unknown pointer inside the next save": pytest.mark.xfail(
+        strict=True, reason="it returns to v3"
+    ),
+    "a best model inside a second save": pytest.mark.xfail(strict=True, reason="nothing is undone"),
     "in turn, other names": pytest.mark.xfail(strict=True, reason="they look like three jobs"),
     "a first rename of the directory": pytest.mark.xfail(strict=True, reason="the torn file stays"),
     "the newest of several is deleted first": pytest.mark.xfail(
