@@ -253,28 +253,57 @@ def _programs() -> Iterator[list[str]]:
         yield own
 
 
+def _start(
+    command: list[str], started: list[subprocess.Popen[bytes] | Exception | None]
+) -> subprocess.Popen[bytes]:
+    """Starts a process in a thread, where no signal handler can lose it. It enters *started*, if that is empty."""
+    done = threading.Event()
+
+    def start() -> None:
+        try:
+            with _starting:
+                if not started:
+                    process = subprocess.Popen(
+                        command,
+                        stdin=subprocess.DEVNULL,
+                        stdout=subprocess.PIPE,
+                        stderr=subprocess.PIPE,
+                        cwd="/",
+                        env=os.environ | {"_CKPTFS_PROBE": "1"},  # see the script `ckptfs`
+                    )
+                    started.append(process)
+        except Exception as error:
+            started.append(error)
+        done.set()
+
+    if not sys.is_finalizing():
+        with contextlib.suppress(RuntimeError):  # in a function of atexit
+            threading.Thread(target=start).start()
+            done.wait(5)  # a signal handler inside a fork holds the lock itself
+    start()
+    if isinstance(result := started[0], OSError):
+        raise Error(f"cannot run {command[0]}: {result.strerror}") from result
+    if isinstance(result, Exception):
+        raise result
+    assert result is not None
+    return result
+
+
 def _run(arguments: list[str]) -> dict[str, Any] | None:
     """Returns the JSON of the first program that has its libraries; None if a signal ends it. Raises Error."""
     message = ""
     for program in _programs():
+        started: list[subprocess.Popen[bytes] | Exception | None] = []
         try:
+            process = _start([*program, *arguments], started)
+            output, errors = process.communicate()
+        except BaseException:
             with _starting:
-                process = subprocess.Popen(
-                    [*program, *arguments],
-                    stdin=subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.PIPE,
-                    cwd="/",
-                    env=os.environ | {"_CKPTFS_PROBE": "1"},  # see the script `ckptfs`
-                )
-        except OSError as error:
-            raise Error(f"cannot run {program[0]}: {error.strerror}") from error
-        with process:
-            try:
-                output, errors = process.communicate()
-            except BaseException:
-                process.kill()
-                raise
+                started.append(None)
+            if isinstance(child := started[0], subprocess.Popen):
+                with child:
+                    child.kill()
+            raise
         message = errors.decode(errors="replace").strip().rpartition("\n")[2]
         if " not installed for " in message:
             continue
