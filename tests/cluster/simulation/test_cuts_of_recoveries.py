@@ -65,6 +65,10 @@ STORIES = {
     "an unknown pointer inside the next save": f"{saves('v#/a.pt CURRENT=v#')} v4/a.pt 10s"
     " | v5/a.pt... 0.2s +CURRENT=v4 0.2s !kill",
     "a best model inside a second save": "model.pt best.pt 3s optim.pt 30s | model.pt best.pt... !kill",
+    "a deleted export stays deleted": f"{saves(PAIR, pause_s=30)} export.pt 20s {saves(PAIR, pause_s=30)}"
+    f" -export.pt 20s | {PAIR}... !kill",
+    "an early result stays": f"{saves('v#/eval.json 60s v#/model.pt', pause_s=30)}"
+    " v4/eval.json 60s | v4/model.pt... !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
