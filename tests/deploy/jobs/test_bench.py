@@ -99,7 +99,7 @@ def test_signal_leaves_nothing(account, tasks, moment, kill, expected):
 @long
 def test_next_benchmark_removes_what_a_killed_one_has_left(account):
     script = f"""{AWAIT}{BENCH} --rounds 999 2> ../mnt/err & await '2 of'; pids={PIDS}
-        kill -STOP $pids; kill -KILL $pids; wait
+        kill -STOP $pids || true; kill -KILL $pids || true; wait
         find .ckptfs* -exec touch -d yesterday {{}} +; {BENCH} --rounds 1 2> /dev/null; {LEFT}"""
     assert account.run(script).splitlines()[-1].startswith("verdict: ")
 
