@@ -150,7 +150,8 @@ class Restoration(msgspec.Struct, frozen=True, array_like=True):
     *restored*: each file to create, and the number of its new inode. *created*: the keys that do not exist before.
     *arenas*: those whose loss is its proof. *is_only_lost*: with its lost files, no save would be broken.
     *reason*: the proof, as a sentence. *path*: a file that the job resumes from. *is_of_series*: *back* is a checkpoint
-    of the series that has this intent, and not only a save in the record of writers.
+    of the series that has this intent, and not only a save in the record of writers. *path_ns*: when *path* was saved.
+    It is after *back* if the job has filled another slot since.
     """
 
     back: WholeSave
@@ -164,6 +165,7 @@ class Restoration(msgspec.Struct, frozen=True, array_like=True):
     reason: str = ""
     path: str = ""
     is_of_series: bool = True
+    path_ns: int = 0
 
 
 class Reversal(msgspec.Struct, frozen=True, array_like=True):

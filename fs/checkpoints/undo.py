@@ -449,26 +449,38 @@ class _Undo:
         files = tuple(after.values() or self._aside.values())
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
+        shown = max(weights, key=self._prominence, default=None)
         return Restoration(
             replace(back, directories=self._directories(back)),
             tuple((file, NO_INODE) for file in self._restored.values()),
             tuple(aside),
             is_only_lost=self._decision.is_loss,
             reason=self._decision.reason,
-            path=max(weights, key=self._prominence).key if weights else "",
+            path=shown.key if shown else "",
             is_of_series=kept is not None,
+            path_ns=needed.mtime_ns if shown and (needed := self._needed.get(shown.key)) else 0,
         )
 
-    def _prominence(self, file: SavedFile) -> tuple[bool, bool, bool, bool, int]:
+    def _prominence(self, file: SavedFile) -> tuple[int, ...]:
         """Ranks the files by which a user may know the save that the job resumes from."""
         is_alike = role_in_job(file.key) == role_in_job(self._decision.key)
         return (
             not self._job.is_best(file.key),
             any(file.key == one.key for save in self._later[-1:] for one in save.large),
             self._scene.group_of(file.key) is not None,
+            file.mtime_ns > self._last_slot_ns,
             is_alike,
             file.size,
         )
+
+    @functools.cached_property
+    def _last_slot_ns(self) -> int:
+        """When the base has set `latest` for the last time but one, or 0. Quick saves in two slots look like one."""
+        if (save := self._base.save) is None:
+            return 0
+        trackers = (one for one in save.writes if one.key in save.ending and is_tracker(one.key))
+        earlier = (one for one in trackers if one.kind is not Kind.DELETE)
+        return max((one.ended_ns for one in earlier if one != save.files[one.key]), default=0)
 
     def _directories(self, back: WholeSave) -> tuple[SavedFile, ...]:
         """Returns the models for all directories that must return."""

@@ -624,15 +624,14 @@ class Recoverer:
         path = first if place is None or place.group is None else place.group.entry
         aside = [*(entry.key.rstrip("/") for entry in plan.aside), *replaced][:MAX_LISTED]
         now_ns, name = self._names.now_ns(), series.record.name
-        return RecoveryReport(
-            now_ns, name, plan.cause, path, tuple(aside), plan.folder, plan.back.saved_ns
-        )
+        saved_ns = max(plan.back.saved_ns, plan.path_ns)
+        return RecoveryReport(now_ns, name, plan.cause, path, tuple(aside), plan.folder, saved_ns)
 
     def _report(self, series: KeptSeries, plan: Restoration, replaced: list[str]) -> RecoveryReport:
         notes, report = self._book.notes, self.describe(series, plan, replaced)
         notes.recoveries += 1
         notes.reports = [*notes.reports, report][-MAX_REPORTS:]
-        saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(plan.back.saved_ns / 1e9))
+        saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.saved_ns / 1e9))
         aside = f"; set aside in {plan.folder}: {', '.join(report.paths)}" if report.paths else ""
         resumes = (
             f"the job resumes from {report.path}, saved {saved}"

@@ -4,6 +4,7 @@ import pytest
 
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_last_saves import ALONE
+from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 
 pytestmark = pytest.mark.slow
@@ -97,3 +98,24 @@ def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
         await Story(cluster, *nodes).check(STORIES[name])
 
     run(story, **options)
+
+
+@pytest.mark.parametrize("pause_s", [1.3, 90])
+@pytest.mark.parametrize("order", mostly_long(["bab", "abab", "aba"], "abab"))
+@pytest.mark.parametrize("best", mostly_long(["", "best.pt"], ""))
+def test_report_names_the_slot_that_the_pointer_names(order, pause_s, best, request):
+    if (len(order), pause_s, best) == (3, 1.3, ""):
+        reason = "the torn slot stays, as without ckptfs: both slots look like one save"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    save, torn_slot, last = "slot_#/model.pt slot_#/optim.pt latest=slot_#", *order[-2:]
+
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(f"{save} {best}", order[:-1], pause_s))
+        began_ns = cluster.clock.time_ns()
+        await job.play(saves(save, last, pause_s))
+        await job.check(f"| slot_{torn_slot}/model.pt slot_{torn_slot}/optim.pt... !kill")
+        (report,) = node.parts.keeping.notes.reports
+        assert report.path.startswith(f"run/slot_{last}/") and report.saved_ns >= began_ns
+
+    run(story, **ALONE)
