@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shutil
 import subprocess
 
 import pytest
@@ -20,6 +21,7 @@ from tests.upgrade.installing import install
 pytestmark = [pytest.mark.mount, pytest.mark.services, pytest.mark.usefixtures("_nothing_left")]
 
 FILE_BYTES = 20 * MIB
+CRAWL_MIB_S = 0.25  # a kill can take many seconds on a busy machine
 TOOLS = f"""
 save() {{ mkdir -p $folder; for f in model optim; do yes $f $1 | head -c {FILE_BYTES} > $folder/$f.data; done
     echo $1 > $folder/step.txt; printf $folder > latest; }}
@@ -34,58 +36,108 @@ CASES = [
 ]
 
 
-def stored_bytes(store):
-    total = 0
-    for path in paths_below(store.on_server):
-        with contextlib.suppress(FileNotFoundError):
-            total += path.stat().st_blocks * 512
-    return total
-
-
 def bare(directory, script):
     directory.mkdir(exist_ok=True)
     return subprocess.check_output(["sh", "-ec", TOOLS + script], cwd=directory, text=True)
 
 
-@pytest.mark.parametrize(("save", "before", "after"), mostly_long(CASES, CASES[0]))
-def test_job_killed_during_an_upload_resumes(tmp_path, monkeypatch, previous, save, before, after):
-    release = install(tmp_path / "release", previous)
+class Run:
+    """The starts of a job in a slow directory. *save*: a function of TOOLS."""
 
-    def start_release(arguments, server, **options):
-        return subprocess.Popen([*release, *arguments[1:]], **options)
+    def __init__(self, site, store, release, monkeypatch):
+        self._site, self._store, self._release, self._patch = site, store, release, monkeypatch
+        self.stored = store.on_server / "run"
+        (store.path / "run").mkdir()
 
-    def start(nodes, script, restarts):
-        scripts = dict.fromkeys(nodes, "await end")
+    def _start(self, nodes, script, restarts):
+        scripts, directory = dict.fromkeys(nodes, "await end"), str(self._store.path / "run")
         scripts[nodes[0]] = f'{TOOLS}cd "$CKPTFS_DIR"; {script}; await end'
         # The nodes share this machine, so only a single one can cover the directory.
-        covering = ("--mountpoint", str(directory)) if len(nodes) == 1 else ()
-        return site.start_step(scripts, "--durable", str(directory), *covering, restarts=restarts)
+        covering = ("--mountpoint", directory) if len(nodes) == 1 else ()
+        return self._site.start_step(scripts, "--durable", directory, *covering, restarts=restarts)
 
+    def store_first_save(self, save, nodes, earlier="true"):
+        def start_release(arguments, server, **options):
+            return subprocess.Popen([*self._release, *arguments[1:]], **options)
+
+        copied = "ckptfs wait --until replicated ." if len(nodes) > 1 else "true"
+        script = f"{save} 1; ckptfs wait .; echo first; await go; {save} 2; {copied}; echo second"
+        with self._patch.context() as patch:
+            patch.setattr("tests.deploy.jobs.lib.Script", start_release)
+            self._tasks = self._start(nodes, f"{earlier}; {script}", restarts=0)
+        self._tasks[0].until_printed("first\n")
+
+    def await_manifest(self):
+        saved = str((self.stored / "last/optim.data").stat().st_mtime_ns)
+        folder = self.stored / ".ckptfs-tier/manifests/series"
+        wait_until(
+            lambda: any(saved in one.read_text() for one in folder.glob("*")), "the manifest"
+        )
+
+    def kill_in_second_upload(self, is_far_enough):
+        self._store.limit(CRAWL_MIB_S)
+        self._site.flag("go")
+        self._tasks[0].until_printed("second\n")
+        self._store.limit(2)
+        wait_until(is_far_enough, "a part of the upload")
+        self._store.limit(CRAWL_MIB_S)
+        kill(self._tasks)
+        self._store.limit(math.inf)
+
+    def stored_bytes(self):
+        total = 0
+        for path in paths_below(self.stored):
+            with contextlib.suppress(FileNotFoundError):
+                total += path.stat().st_blocks * 512
+        return total
+
+    def is_mixed(self):
+        lines = subprocess.check_output(["head", "-qn1", *self.stored.glob("last/*.data")])
+        return {b"1", b"2"} < set(lines.split())
+
+    def check_resume(self, save, nodes, survived, *, is_undone=False):
+        load, base = "cksum $(cat latest)/*", self._site.base
+        train = f"for n in $(seq $(($(cat $(cat latest)/step.txt) + 1)) 3); do {save} $n; done"
+        self._site.flag("end")
+        for task in self._start(nodes, f'{load} > "$SHARED/loaded"; {train}', restarts=1):
+            task.succeeds()
+        assert (base / "loaded").read_text() == bare(base / "control", f"{survived}; {load}")
+        if is_undone:
+            shutil.rmtree(self.stored / ".ckptfs-aside")
+        assert bare(self.stored, "look") == bare(base / "control", f"{train}; look")
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, previous):
     with (
         contextlib.closing(SlowDirectory(tmp_path / "slow", os.getuid())) as store,
         contextlib.closing(JobSite(tmp_path)) as site,
     ):
-        (directory := store.path / "run").mkdir()
-        copied = "ckptfs wait --until replicated ." if len(before) > 1 else "true"
-        script = f"{save} 1; ckptfs wait .; echo first; await go; {save} 2; {copied}; echo second"
-        with monkeypatch.context() as patch:
-            patch.setattr("tests.deploy.jobs.lib.Script", start_release)
-            tasks = start(before, script, restarts=0)
-        tasks[0].until_printed("first\n")
-        store.limit(1)
-        site.flag("go")
-        tasks[0].until_printed("second\n")
-        wait_until(lambda: stored_bytes(store) > 2 * FILE_BYTES + MIB, "a part of the upload")
-        kill(tasks)
-        assert stored_bytes(store) < 4 * FILE_BYTES
-        store.limit(math.inf)
+        yield Run(site, store, install(tmp_path / "release", previous), monkeypatch)
 
-        load = "cksum $(cat latest)/*"
-        train = f"for n in $(seq $(($(cat $(cat latest)/step.txt) + 1)) 3); do {save} $n; done"
-        site.flag("end")
-        for task in start(after, f'{load} > "$SHARED/loaded"; {train}', restarts=1):
-            task.succeeds()
-        survived = f"{save} 1; {save} 2" if set(before) & set(after) else f"{save} 1"
-        control = tmp_path / "control"
-        assert (tmp_path / "loaded").read_text() == bare(control, f"{survived}; {load}")
-        assert bare(store.on_server / "run", "look") == bare(control, f"{train}; look")
+
+@pytest.mark.parametrize(("save", "before", "after"), mostly_long(CASES, CASES[0]))
+def test_job_killed_during_an_upload_resumes(run, save, before, after):
+    run.store_first_save(save, before)
+    run.kill_in_second_upload(lambda: run.stored_bytes() > 2 * FILE_BYTES + MIB)
+    assert run.stored_bytes() < 4 * FILE_BYTES
+    run.check_resume(
+        save, after, f"{save} 1; {save} 2" if set(before) & set(after) else f"{save} 1"
+    )
+
+
+@pytest.mark.long
+def test_save_that_the_release_has_half_replaced_returns(run):
+    run.store_first_save("in_place", "a", earlier="in_place 0; sleep 5")
+    run.await_manifest()
+    run.kill_in_second_upload(run.is_mixed)
+    run.check_resume("in_place", "b", "in_place 1", is_undone=True)
+
+
+@pytest.mark.long
+def test_first_save_that_the_release_has_half_replaced_returns(run, request):
+    run.store_first_save("in_place", "a")
+    run.kill_in_second_upload(run.is_mixed)
+    reason = "0.5.0 has kept no copy: it learns unknown names only from their second save"
+    request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    run.check_resume("in_place", "b", "in_place 1", is_undone=True)
