@@ -36,6 +36,8 @@ class SaveWindow:
         self._of_saves: _Changes = {}  # it may forget these before their save has ended
         self._writers: dict[WriterId, Writer] = {}
         self._since_ns = 0
+        # Saves can overlap, so one that has left the window can have later changes.
+        self._left: frozenset[tuple[WriterId, int]] = frozenset()
         self._measured: list[tuple[SaveEvent, Burst]] = []
         self._last_ns: list[int] = []  # the starts of the saves that further files can change
         self._unfinished_ns: set[int] = set()  # the starts of saves with open weights
@@ -63,6 +65,7 @@ class SaveWindow:
             one.writer: self._writers[one.writer] for one in changes.values()
         }
         recent = [write for write in changes.values() if write.began_ns >= self._since_ns]
+        recent = [write for write in recent if (write.writer, write.began_ns) not in self._left]
         savers: dict[WriterId | None, Writer] = {
             write.writer: writers[write.writer] for write in recent if write.is_data
         }
@@ -121,6 +124,9 @@ class SaveWindow:
         last = last[alike[-KEPT_SAVES] :] if len(alike) >= KEPT_SAVES else last
         if len(bursts) > len(last):
             self._since_ns = since_ns = last[0].began_ns
+            older = (write for save in bursts[: -len(last)] for write in save.large)
+            left = self._left | {(one.writer, one.began_ns) for one in older if not one.is_open}
+            self._left = frozenset(one for one in left if one[1] >= since_ns)
             recent = {
                 key: {name: one for name, one in recorded.items() if one.began_ns >= since_ns}
                 for key, recorded in self._recorded.items()
