@@ -135,8 +135,10 @@ def test_a_range_lock_shows_what_was_written_without_one(paths, opened, order):
 @pytest.mark.parametrize("kills", [0, pytest.param(6, marks=pytest.mark.long)])
 def test_counters_under_range_locks_lose_no_update(cluster, paths, kills):
     times = 10 + 15 * kills
+    barrier = multiprocessing.Barrier(6, timeout=DEADLINE_S)
+    done = multiprocessing.RawArray("i", 6)
 
-    def count(path, rank, barrier):
+    def count(path, rank):
         fd, offset = os.open(path, os.O_RDWR | os.O_CREAT), 8 * (rank % 2)
         barrier.wait()
         for _ in range(times):
@@ -148,12 +150,18 @@ def test_counters_under_range_locks_lose_no_update(cluster, paths, kills):
             else:
                 os.close(fd)
                 fd = os.open(path, os.O_RDWR)
+            done[rank] += 1
 
-    job = spawn(lambda: together(count, paths * 2))
+    ranks = [spawn(lambda rank=rank: count(paths[rank % 3], rank)) for rank in range(6)]
     for kill in range(kills):
         mount = cluster.mounts[kill % 3]
         mount.wait_new_worker(mount.kill_worker())
-    job.result()
+    try:
+        for total in range(6 * times):  # all of them can take longer than one deadline
+            wait_until(lambda total=total: sum(done) > total, "the next update", 0.1)
+    finally:
+        for rank in ranks:
+            rank.result()
     assert [path.read_bytes() for path in paths] == [(3 * times).to_bytes(8) * 2] * 3
 
 
