@@ -51,6 +51,7 @@ from replicator.metadata.superseding import Superseding
 from replicator.metadata.transactions import NO_OP
 from replicator.schema import NodeId, OpRecord
 
+MAX_VACATED = 1000
 _SQL_FORGET_DELETED = """
 DELETE FROM unpublished WHERE node NOT IN (SELECT ino FROM inode);
 DELETE FROM ahead WHERE node NOT IN (SELECT ino FROM inode);
@@ -111,6 +112,8 @@ class Inodes(ChangeRecorder):
         self._db.executescript(_SQL_FORGET_DELETED)
         # by inode: versions that earlier workers have published
         self.recovered: dict[InodeNumber, int] = {}
+        # Names that have gone with their inode, and were not read since. Another file may have them now.
+        self.vacated: set[Place] = set()
         self._dropped: list[int] = []
         self._freed: list[int] = []
 
@@ -327,6 +330,7 @@ class Inodes(ChangeRecorder):
         deleted = {
             ino_of(key) for key, value in changes if value is None and key.startswith(b"where/")
         }
+        self.vacated.difference_update(place for place, _ in names)
         lost = []
         # remove names first, so that a moved directory never has two
         for place, record in names:
@@ -391,8 +395,11 @@ class Inodes(ChangeRecorder):
         node = self.node(ino)
         if ino == ROOT_NUMBER or self.is_unpublished(node):
             return
+        if len(self.vacated) > MAX_VACATED:
+            self.vacated.clear()
         for place in self.index.names(node):
             self.index.delete_dentry(*place)
+            self.vacated.add(place)
         self._lose_last_name(node, is_deleted=True)
 
     def apply_stored_file(self, record: Record) -> int:

@@ -41,6 +41,7 @@ MAX_KEPT_NAMES = 1000  # in a directory, for the time when etcd is unreachable
 LARGE_S = 600.0  # a directory with more is not counted again for this long
 MAX_PATH_NAMES = 38  # read together with a name and with their times, in one transaction of etcd
 MAX_LEVELS = 4096
+MAX_REREADS = 8
 
 
 class NameReader:
@@ -88,6 +89,17 @@ class NameReader:
         if found:
             self._inodes.learn(found)
 
+    async def _read_vacated(self, directory: InodeNumber) -> None:
+        """Reads the names whose files were deleted after the last read, so that a replaced file is not missing."""
+        vacated = self._inodes.vacated
+        for _ in range(MAX_REREADS):
+            places = [place for place in vacated if place[0] == directory]
+            if not places or self._access.is_offline:
+                return
+            with self._access.noticing_outage():
+                await self._read_keys(map(name_key, places))
+                vacated.difference_update(places)
+
     async def look_up(self, parent: int, name: bytes, request: int) -> Attr | None:
         directory = self._inodes.ino(parent)
         found = self._index.lookup(directory, name)
@@ -116,6 +128,8 @@ class NameReader:
             if not await self._locate(place[0]):
                 return None
             await self._read(place[0], place)
+        if place in self._inodes.vacated:
+            await self._read_keys([name_key(place)])
         return self._index.lookup(*place)
 
     async def _look_up_path(self, directory: InodeNumber, name: bytes) -> Attr | None:
@@ -307,10 +321,13 @@ class NameReader:
             await self._access.wait_for([names_head(directory)])
         elif doubted:
             await self._access.wait_for([names_head(directory)], DOUBT_WAIT_S)
+        await self._read_vacated(directory)
 
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
         if self._access.is_offline or not self._is_recent(self._listed_s, self._inodes.ino(parent)):
             await self.listed(parent, after_cookie)
+        else:
+            await self._read_vacated(self._inodes.ino(parent))
         return self.scan(parent, after_cookie, limit)
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
