@@ -24,6 +24,8 @@ LONG_PARTS = {
     "simulation-2": "cluster/simulation/test_[g-k]*",
     "simulation-3": "cluster/simulation/test_[l-r]*",
     "simulation-4": "cluster/simulation/*",
+    "counters": "cluster/namespace/test_counters_like_nfs.py",
+    "shared-files": "cluster/namespace/test_like_nfs.py cluster/namespace/test_shared_files.py",
     "namespace": "cluster/namespace/*",
     "recovery": "cluster/recovery/* cluster/resume/*",
     "replication": "cluster/replication/* cluster/network/* replicator/*",

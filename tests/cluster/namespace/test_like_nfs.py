@@ -217,23 +217,20 @@ def series(count):
     return pytest.mark.parametrize("seeds", [range(count), *cases])
 
 
-@series(2)
-@pytest.mark.parametrize(
-    ("program", "is_hidden"),
-    [
-        (slices, False),
-        (slices, True),
-        (overwrites, False),
-        (counters, False),
-        pytest.param(counters, True, marks=pytest.mark.long),
-    ],
-)
-def test_orderly_writers_lose_nothing_and_get_no_error(paths, program, is_hidden, seeds):
+def check_orderly(paths, program, is_hidden, seeds):
     for seed in seeds:
         story = Story(paths, seed, is_hidden=is_hidden)
         for _ in range(2):
             story.run(program)
         assert not story.errors and not aside(story.paths[0]), "; ".join(story.trace)
+
+
+@series(2)
+@pytest.mark.parametrize(
+    ("program", "is_hidden"), [(slices, False), (slices, True), (overwrites, False)]
+)
+def test_orderly_writers_lose_nothing_and_get_no_error(paths, program, is_hidden, seeds):
+    check_orderly(paths, program, is_hidden, seeds)
 
 
 @series(8)

@@ -24,8 +24,10 @@ def run_pytest(programs: Path, *arguments: str, python: str | Path = sys.executa
     return subprocess.call([*ONLY_LOOPBACK, python, "-m", "pytest", "-q", *arguments], env=env) == 0
 
 
-def run_module(name: str) -> bool:
-    return subprocess.call([sys.executable, "-m", f"tests.deploy.platforms.{name}"]) == 0
+def run_module(name: str, *arguments: str) -> bool:
+    return (
+        subprocess.call([sys.executable, "-m", f"tests.deploy.platforms.{name}", *arguments]) == 0
+    )
 
 
 def show_versions(environment: Path, *packages: str) -> None:
@@ -129,7 +131,8 @@ PARTS: dict[str, Callable[[], bool]] = {
     "etcd": on_newest_etcd,
     "etcd3.4": on_oldest_etcd,
     "slurm": partial(run_module, "slurm"),
-    "restarts": partial(run_module, "restarts"),
+    "restarts": partial(run_module, "restarts", "-k", "not (submitit or lightning)"),
+    "frameworks": partial(run_module, "restarts", "-k", "submitit or lightning"),
     "apptainer": partial(run_module, "apptainer"),
     "nfs": on_nfs,
     "installation": partial(run_module, "installation"),
