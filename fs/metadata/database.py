@@ -558,9 +558,9 @@ class Index:
         """Returns how many bytes the longest path below a directory adds to the path of the directory."""
         return int(self.db.execute(_SQL_LONGEST_PATH, (self.node_ids.ino(node),)).fetchone()[0])
 
-    def insert_dentry(self, parent: InodeNumber, name: bytes, ino: int) -> None:
-        """Inserts a name with a new cookie, larger than all others. Raises FsError EEXIST."""
-        row = (parent, self._next_dentry_cookie(), name, ino)
+    def insert_dentry(self, parent: InodeNumber, name: bytes, ino: int, cookie: int = 0) -> None:
+        """Inserts a name with its former *cookie*, or a new one that is larger than all others. Raises FsError EEXIST."""
+        row = (parent, cookie or self._next_dentry_cookie(), name, ino)
         try:
             self.db.execute("INSERT INTO dentry VALUES(?,?,?,?)", row)
         except sqlite3.IntegrityError:
@@ -578,6 +578,11 @@ class Index:
     def point_dentry(self, parent: InodeNumber, name: bytes, ino: int) -> None:
         """Makes an existing name refer to another inode; its cookie stays."""
         self.db.execute("UPDATE dentry SET ino=? WHERE parent=? AND name=?", (ino, parent, name))
+
+    def cookie_of(self, parent: InodeNumber, name: bytes) -> int:
+        """Returns the position of an existing name in listings."""
+        query = "SELECT cookie FROM dentry WHERE parent=? AND name=?"
+        return int(self.db.execute(query, (parent, name)).fetchone()[0])
 
     def delete_dentry(self, parent: InodeNumber, name: bytes) -> None:
         self.db.execute("DELETE FROM dentry WHERE parent=? AND name=?", (parent, name))

@@ -112,8 +112,8 @@ class Inodes(ChangeRecorder):
         self._db.executescript(_SQL_FORGET_DELETED)
         # by inode: versions that earlier workers have published
         self.recovered: dict[InodeNumber, int] = {}
-        # Names that have gone with their inode, and were not read since. Another file may have them now.
-        self.vacated: set[Place] = set()
+        # The cookies of names that have gone with their inode, and were not read since. They may have a new one.
+        self.vacated: dict[Place, int] = {}
         self._dropped: list[int] = []
         self._freed: list[int] = []
 
@@ -330,7 +330,6 @@ class Inodes(ChangeRecorder):
         deleted = {
             ino_of(key) for key, value in changes if value is None and key.startswith(b"where/")
         }
-        self.vacated.difference_update(place for place, _ in names)
         lost = []
         # remove names first, so that a moved directory never has two
         for place, record in names:
@@ -339,6 +338,7 @@ class Inodes(ChangeRecorder):
         for place, record in names:
             if record is not None:
                 lost += self._put_name(place, record, own=own)
+            self.vacated.pop(place, None)
         for node in lost:
             if not self.index.names(node):
                 self._lose_last_name(node, is_deleted=self.ino(node) in deleted)
@@ -364,7 +364,7 @@ class Inodes(ChangeRecorder):
         if place == ROOT_PLACE or (old is not None and old.ino == node):
             return []
         if old is None:
-            self.index.insert_dentry(*place, node)
+            self.index.insert_dentry(*place, node, self.vacated.get(place, 0))
         else:
             self.index.point_dentry(*place, node)
         # the new one first: a file that was replaced was not deleted before its successor appeared
@@ -398,8 +398,8 @@ class Inodes(ChangeRecorder):
         if len(self.vacated) > MAX_VACATED:
             self.vacated.clear()
         for place in self.index.names(node):
+            self.vacated[place] = self.index.cookie_of(*place)
             self.index.delete_dentry(*place)
-            self.vacated.add(place)
         self._lose_last_name(node, is_deleted=True)
 
     def apply_stored_file(self, record: Record) -> int:

@@ -98,7 +98,8 @@ class NameReader:
                 return
             with self._access.noticing_outage():
                 await self._read_keys(map(name_key, places))
-                vacated.difference_update(places)
+                for place in places:
+                    vacated.pop(place, None)
 
     async def look_up(self, parent: int, name: bytes, request: int) -> Attr | None:
         directory = self._inodes.ino(parent)

@@ -1,4 +1,4 @@
-"""A name that other nodes only replace is never missing, in whichever order a node hears of that."""
+"""A name that other nodes only replace is listed exactly once, in whichever order a node hears of that."""
 
 import random
 from functools import partial
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("seed", mostly_long(range(3), 0))
 def test_a_listing_finds_a_name_that_is_being_replaced(monkeypatch, seed):
-    rng, missed = random.Random(seed), []
+    rng, wrong = random.Random(seed), []
 
     async def pause():
         await trio.sleep(rng.uniform(0, 0.2))
@@ -27,8 +27,12 @@ def test_a_listing_finds_a_name_that_is_being_replaced(monkeypatch, seed):
 
     async def listing(catalog):
         await catalog.open_directory(ROOT_INO)
-        await pause()
-        return [entry.name.decode() for entry in await catalog.entries(ROOT_INO, 0, 100)]
+        rows = []
+        while True:
+            await pause()
+            if not (page := await catalog.entries(ROOT_INO, rows[-1].cookie if rows else 0, 100)):
+                return [row.name.decode() for row in rows]
+            rows += page
 
     async def story(cluster):
         writer, _, reader = await cluster.add(), await cluster.elected(), await cluster.add()
@@ -45,7 +49,7 @@ def test_a_listing_finds_a_name_that_is_being_replaced(monkeypatch, seed):
                 for name in names:
                     nursery.start_soon(writer.rename, f"{name}.new", name)
                 listed = await reader.worker.call(listing, reader.parts.vfs.catalog)
-                missed.extend(name for name in names if name not in listed)
+                wrong.extend(name for name in names if listed.count(name) != 1)
 
     run(story, seed=seed)
-    assert not missed
+    assert not wrong
