@@ -2,7 +2,7 @@
 
 Invariants:
 - A save lasts from its first change to its last, with all pauses between its weights.
-- A window holds the changes of the last three saves, so the cost of a save does not grow with the history.
+- A window holds the changes of the last three saves, and of a few that overlap them, so the cost of a save does not grow with the history.
 """
 
 from __future__ import annotations
@@ -121,7 +121,9 @@ class SaveWindow:
         # Only whole saves before it show that a late optim.pt belongs to model.pt, and is no export.
         last = bursts[-MAX_PARTS:]
         alike = [at for at, save in enumerate(last) if save.kind & last[-1].kind]
-        last = last[alike[-KEPT_SAVES] :] if len(alike) >= KEPT_SAVES else last
+        if len(alike) >= KEPT_SAVES:
+            first = alike[-KEPT_SAVES]
+            last = last[next((at for at in range(first) if _may_go_on(last[at:])), first) :]
         if len(bursts) > len(last):
             self._since_ns = since_ns = last[0].began_ns
             older = (write for save in bursts[: -len(last)] for write in save.large)
@@ -155,6 +157,14 @@ class SaveWindow:
                     run.saves[at] = save.with_facts_of(known)
             run.add_save(save)
         self._last_ns = [save.began_ns for save in saves[-2:]]
+
+
+def _may_go_on(saves: list[Burst]) -> bool:
+    """Returns whether the first save may get further files: its successor has not waited for it."""
+    save, *later = saves
+    if later[-1].began_ns - save.ended_ns > SETTLE_NS:
+        return False
+    return any(other.kind & save.kind and other.began_ns < save.ended_ns for other in later)
 
 
 def _are_simultaneous(first: SaveEvent, second: SaveEvent) -> bool:

@@ -101,6 +101,17 @@ def test_other_work_is_in_no_save(name):
     assert interval_s is None or round(costs.interval_s) == interval_s
 
 
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="they look like parts of the long one"
+)
+def test_saves_of_another_job_inside_a_long_save_count():
+    save = (2 * " 2s 1:small.pt 2s ").join(
+        f"step_#/{part}.pt" for part in ("model", "ema", "optim")
+    )
+    assert told("60s " + saves(save, pause_s=60)).saves.count == 15
+
+
 SLOTS = {
     "files": "#.pt",
     "pairs": "model_#.pt optim_#.pt latest=#",

@@ -52,3 +52,13 @@ async def observe(job):
 def test_saves_are_as_long_as_the_job_measures_them(seeds):
     for job in map(TimedJob, seeds):
         job.check(trio.run(observe, job))
+
+
+@pytest.mark.parametrize("every_s", [7, 13])
+@pytest.mark.parametrize("write_s", [0.1, 4])
+def test_many_saves_that_run_at_once_count_once_each(every_s, write_s):
+    job = TimedJob(
+        0, layout="directories", parts="model ema optim", ranks=1, count=8, gap_s=11, renames="",
+        write_s=write_s, every_s=every_s, has_results=False, has_marker=False, is_overlapping=True,
+    )  # fmt: skip
+    job.check(trio.run(observe, job))

@@ -40,12 +40,13 @@ class TimedJob:
         self.has_marker, self.has_results, self.gathers_first, self.is_overlapping = (
             rng.random() < 0.3 for _ in range(4)
         )
+        self.every_s = 0  # saves begin at this interval, however many still run
         vars(self).update(chosen)
         self._remove_ambiguities()
         self.calls, self.saves, self.size = [], [], 0
         now_s = 0.0
         for step in range(100, 100 * self.count + 1, 100):
-            began_s = now_s + self.train_s
+            began_s = step / 100 * self.every_s or now_s + self.train_s
             self.saves.append((began_s, now_s := self._save(step, began_s)))
             if self.has_results:
                 key = self._key(step, self.parts.split()[0], 0).rpartition("/")[0] + "/eval.json"
