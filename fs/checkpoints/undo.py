@@ -14,6 +14,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import Burst
+from fs.checkpoints.completeness import covers
 from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.last_save import Decision
 from fs.checkpoints.names import has_temporary, is_log, is_result
@@ -450,28 +451,43 @@ class _Undo:
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
         shown = max(weights, key=self._prominence, default=None)
+        slot = shown and self._loaded_slot(shown)
+        saved = slot or (shown and self._needed.get(shown.key))
         return Restoration(
             replace(back, directories=self._directories(back)),
             tuple((file, NO_INODE) for file in self._restored.values()),
             tuple(aside),
             is_only_lost=self._decision.is_loss,
             reason=self._decision.reason,
-            path=shown.key if shown else "",
+            path=(slot or shown).key if shown else "",
             is_of_series=kept is not None,
-            path_ns=needed.mtime_ns if shown and (needed := self._needed.get(shown.key)) else 0,
+            path_ns=saved.mtime_ns if saved else 0,
         )
 
     def _prominence(self, file: SavedFile) -> tuple[int, ...]:
         """Ranks the files by which a user may know the save that the job resumes from."""
         is_alike = role_in_job(file.key) == role_in_job(self._decision.key)
+        is_numbered = self._scene.group_of(file.key) is not None
         return (
             not self._job.is_best(file.key),
             any(file.key == one.key for save in self._later[-1:] for one in save.large),
-            self._scene.group_of(file.key) is not None,
-            file.mtime_ns > self._last_slot_ns,
+            is_numbered,
+            is_numbered or file.mtime_ns > self._last_slot_ns,
             is_alike,
             file.size,
         )
+
+    def _loaded_slot(self, old: SavedFile) -> SavedFile | None:
+        """Returns the newer b/model.pt that a job has loaded, if its first save has torn a/model.pt."""
+        job, scene = self._job, self._scene
+        if len(job.saves) > 1 or scene.group_of(old.key) or job.loaded & self._restored.keys():
+            return None
+        loaded = filter(None, map(scene.now.get, sorted(job.loaded)))
+        newer = (
+            one for one in loaded if old.mtime_ns < one.mtime_ns < self._decision.save.began_ns
+        )
+        slots = (one for one in newer if not (scene.group_of(one.key) or scene.is_lost(one)))
+        return next((one for one in slots if covers([one.size], [old.size])), None)
 
     @functools.cached_property
     def _last_slot_ns(self) -> int:

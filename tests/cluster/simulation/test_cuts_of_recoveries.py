@@ -70,10 +70,17 @@ STORIES = {
     f" -export.pt 20s | {PAIR}... !kill",
     "an early result stays": f"{saves('v#/eval.json 60s v#/model.pt', pause_s=30)}"
     " v4/eval.json 60s | v4/model.pt... !kill",
+    "a pointer that comes first only once": saves(
+        "step_#.pt latest=step_#.pt epoch_#.pt latest=epoch_#.pt"
+    )
+    + " | latest=step_4.pt step_4.pt... !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
 FAULTS = {
+    "a pointer that comes first only once": pytest.mark.xfail(
+        strict=True, reason="its old text does not return"
+    ),
     "an unknown pointer inside the next save": pytest.mark.xfail(
         strict=True, reason="it returns to v3"
     ),
@@ -117,5 +124,19 @@ def test_report_names_the_slot_that_the_pointer_names(order, pause_s, best, requ
         await job.check(f"| slot_{torn_slot}/model.pt slot_{torn_slot}/optim.pt... !kill")
         (report,) = node.parts.keeping.notes.reports
         assert report.path.startswith(f"run/slot_{last}/") and report.saved_ns >= began_ns
+
+    run(story, **ALONE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loaded", "ab")
+def test_report_names_the_slot_that_a_restarted_job_has_loaded(loaded):
+    async def story(cluster):
+        earlier = saves("#/model.pt #/optim.pt latest=#", "abab", 30)
+        restart = f"!0 3s <{loaded}/model.pt <{loaded}/optim.pt 30s"
+        job = Story(cluster, node := await cluster.add())
+        await job.check(f"{earlier} {restart} | a/model.pt a/optim.pt... !kill")
+        (report,) = node.parts.keeping.notes.reports
+        assert report.path.startswith(f"run/{loaded}/")
 
     run(story, **ALONE)
