@@ -18,7 +18,8 @@ ROOT = Path(__file__).resolve().parents[2]
 # Split a part that takes more than 20 minutes on two cores. The tests of one file run one after another.
 LONG_PARTS = {
     "soak": "cluster/test_soak.py",
-    "restarted": "cluster/generated/test_restarted.py fs/direct/test_generated_jobs.py",
+    "restarted": "cluster/generated/test_restarted.py",
+    "restarted-direct": "fs/direct/test_generated_jobs.py",
     "generated": "cluster/generated/*",
     "simulation-1": "cluster/simulation/test_[a-f]*",
     "simulation-2": "cluster/simulation/test_[g-k]*",
