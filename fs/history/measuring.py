@@ -2,7 +2,7 @@
 
 Invariants:
 - A save lasts from its first change to its last, with all pauses between its weights.
-- A window holds the changes of the last three saves, and of a few that overlap them, so the cost of a save does not grow with the history.
+- A window holds the last three saves and a few that overlap them, so the cost of a save does not grow with the history.
 """
 
 from __future__ import annotations

@@ -559,7 +559,7 @@ class Index:
         return int(self.db.execute(_SQL_LONGEST_PATH, (self.node_ids.ino(node),)).fetchone()[0])
 
     def insert_dentry(self, parent: InodeNumber, name: bytes, ino: int, cookie: int = 0) -> None:
-        """Inserts a name with its former *cookie*, or a new one that is larger than all others. Raises FsError EEXIST."""
+        """Inserts a name with its former *cookie*, or one larger than all others. Raises FsError EEXIST."""
         row = (parent, cookie or self._next_dentry_cookie(), name, ino)
         try:
             self.db.execute("INSERT INTO dentry VALUES(?,?,?,?)", row)
