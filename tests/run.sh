@@ -323,6 +323,8 @@ python -m compileall -q fs replicator mount # tests without root cannot save wha
 if [[ -n $part ]]; then
     choose_files tests.support.parts "$part"
     set -- --beyond-default "$@"
+    # These have one long file, whose tests share no mount.
+    case $part in restarted* | generated | simulation-*) set -- --dist load "$@" ;; esac
     [[ $part != soak ]] || export CKPTFS_SOAK_MINUTES=${CKPTFS_SOAK_MINUTES:-15}
 elif [[ -n $is_changed ]]; then
     choose_files tests.support.changes

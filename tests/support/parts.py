@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 # Patterns for paths below tests/. A file belongs to the first part that matches it.
-# Split a part that takes more than 20 minutes on two cores. The tests of one file run one after another.
+# Split a part that takes more than 20 minutes on two cores. In most, a file's tests run one after another.
 LONG_PARTS = {
     "soak": "cluster/test_soak.py",
     "restarted": "cluster/generated/test_restarted.py",
