@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 
@@ -16,11 +17,14 @@ _used = set()
 
 
 def _note_use(mount):
-    _used.update(path for path in mount.run_dir.glob(f"*/arena/{MARKS}") if any(path.read_bytes()))
+    with contextlib.suppress(FileNotFoundError):
+        _used.update(
+            path for path in mount.run_dir.glob(f"*/arena/{MARKS}") if any(path.read_bytes())
+        )
 
 
 def pytest_configure():
-    mount, close, start, kill_all = Mount.mount, Mount.close, JobSite.start, Task.kill_all
+    mount, close, start, wait = Mount.mount, Mount.close, JobSite.start, Task.wait
 
     def mount_for_a_job(self, *arguments, **options):
         (run := RunDir(self.name, self.run_dir)).make()
@@ -32,7 +36,7 @@ def pytest_configure():
     Mount.mount = mount_for_a_job
     Mount.close = lambda self: _note_use(self) or close(self)
     JobSite.start = lambda *arguments, **more: start(*arguments, "--force-plain", **more)
-    Task.kill_all = lambda self: kill_all(self) or _note_use(self.node)
+    Task.wait = lambda self: _note_use(self.node) or wait(self)  # a clean end erases the marks
 
 
 def pytest_terminal_summary(terminalreporter):
