@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.config.loader import DEFAULT, GivenValue, LoadedSettings, load_with_overrides
+from mount.config.loader import DEFAULT, INHERITED, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.settings import RELOADABLE, ConfigError, Settings
 from mount.config.spellings import normalise
 from mount.system.run_dir import RunDir
@@ -77,6 +77,14 @@ def read(run: RunDir) -> ActiveSettings:
         raise ConfigError(f"{path}: {text}") from None
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(f"{path}: {error}") from error
+
+
+def given_keys(run: RunDir) -> frozenset[str]:
+    """Returns the keys that the user of a mount has set on this node; none if its settings cannot be read."""
+    try:
+        return frozenset(key for key, origin in read(run).origins.items() if origin != INHERITED)
+    except ConfigError:
+        return frozenset()
 
 
 def list_values(active: ActiveSettings, name: str) -> list[EffectiveValue]:

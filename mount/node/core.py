@@ -22,6 +22,7 @@ class Core:
     def __init__(self, resources: Resources, cycles: Cycles, arena_number: int) -> None:
         self.resources = resources
         self.settings = resources.settings
+        self.patience = resources.patience
         # a single mount with --read-only; a read-only node of a cluster still uploads for the others
         self.only_reads_store = resources.store is not None and resources.claim is None
         self.has_copies = resources.store is not None or bool(arena_number)

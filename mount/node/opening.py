@@ -32,6 +32,7 @@ from fs.storage.options import S3Options, open_moved_store
 from fs.storage.ownership import Owner, Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.types import Fault
+from mount.config import active
 from mount.config.settings import Settings
 from mount.node.resources import Resources
 from mount.node.room import Pools
@@ -81,6 +82,7 @@ def open_resources(
         if (directory := as_directory(opened)) is not None:
             directory.is_covered = arguments.get("covers_store", False)
         store = MeteredStore(opened)
+    run = RunDir(run_dir.name, run_dir.parent)
     resources = Resources(
         settings=settings,
         index=index,
@@ -90,7 +92,8 @@ def open_resources(
         store=store,
         fault=fault,
         on_progress=on_progress,
-        is_job=RunDir(run_dir.name, run_dir.parent).is_of_job(),
+        is_job=run.is_of_job(),
+        given=active.given_keys(run),
         keeps_port=arguments.get("keeps_port", False),
         port=port,
     )

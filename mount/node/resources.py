@@ -15,6 +15,7 @@ from fs.storage.base import ObjectStore
 from fs.storage.ownership import Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.types import Fault
+from mount.config.patience import Patience, patience_of
 from mount.config.settings import Settings
 
 
@@ -36,7 +37,7 @@ class Resources:
     *fresh*: a new mount, not only a new worker. *claim*: None without a store, and if the mount only reads it.
     *on_progress*: called from time to time if the start takes long. *keeps_port*: the port for other nodes is open
     for as long as the mount exists. *port*: its socket, if an earlier worker has opened it.
-    *is_job*: `ckptfs run` has made the mount.
+    *is_job*: `ckptfs run` has made the mount. *given*: the keys of the settings that its user has set.
     """
 
     settings: Settings
@@ -49,5 +50,10 @@ class Resources:
     fault: Fault = no_fault
     on_progress: Callable[[], None] = lambda: None
     is_job: bool = False
+    given: frozenset[str] = frozenset()
     keeps_port: bool = False
     port: socket.socket | None = None
+
+    @property
+    def patience(self) -> Patience:
+        return patience_of(self.settings, self.given, is_job=self.is_job)

@@ -19,6 +19,7 @@ from mount.cli.calls import ask_worker
 from mount.cli.output import say, say_warnings
 from mount.config import active
 from mount.config.loader import LoadedSettings
+from mount.config.patience import patience_of
 from mount.config.settings import JOIN_ADVICE, ConfigError, Settings
 from mount.launcher.job import ending
 from mount.launcher.job.claim import CLAIM_S, JobClaim, place_of, release
@@ -63,6 +64,7 @@ class JobMount:
         self.run = run
         self.path = path
         self.settings = loaded.settings
+        self.patience = patience_of(loaded.settings, loaded.origins, is_job=True)
         self.uploads = bool(self.settings.durable) and not self.settings.read_only
         self.claim = claim
         self.takes_over = "--take-over" in options

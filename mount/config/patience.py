@@ -1,0 +1,36 @@
+"""Decides how long a mount waits for the store, etcd, another node, memory or its own worker.
+
+A job waits without a limit, as on a hard mount of NFS: its scheduler has the clock, and a signal ends each wait.
+`ckptfs mount` has no scheduler above it, so it has deadlines.
+
+Invariants:
+- A timeout that the user has set keeps its meaning.
+- These limits are for a part that is slow or silent. A refusal, such as a full quota, is an answer, and the plain
+  setting says for how long it may last.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple
+
+from mount.config.settings import Settings
+
+
+class Patience(NamedTuple):
+    """The limits in effect for the settings of the same names. Each may be infinite."""
+
+    read_timeout_s: float
+    full_wait_s: float
+    umount_drain_s: float
+    give_up_s: float
+    lease_s: float  # of silence, after which a node counts as dead
+
+
+def patience_of(settings: Settings, given: Collection[str], *, is_job: bool) -> Patience:
+    """*given*: the keys that the user has set."""
+    return Patience._make(
+        math.inf if is_job and key not in given else getattr(settings, key)
+        for key in Patience._fields
+    )
