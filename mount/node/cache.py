@@ -70,7 +70,7 @@ class Cache:
             cycles.cache_owner.stand_in(),
             CacheOptions(
                 settings.transfers,
-                settings.read_timeout_s,
+                core.patience.read_timeout_s,
                 settings.full_wait_s,
                 settings.reserve_share(),
                 cycles.block_finder.stand_in() if in_cluster else None,

@@ -152,7 +152,7 @@ class Node:
         if self.store is None:
             return None
         stored = core.objects, core.paths, self.store
-        timeout_s = core.settings.read_timeout_s
+        timeout_s = core.patience.read_timeout_s
         if uploads is None:
             on_removed = cycles.on_name_removed.stand_in()
             names = LocalCatalog(core.index, fault)

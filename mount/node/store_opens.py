@@ -130,7 +130,7 @@ class StoreOpens:
 
     async def _call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Calls the store in a thread. Raises StoreError, OSError."""
-        with trio.move_on_after(self._core.settings.read_timeout_s):
+        with trio.move_on_after(self._core.patience.read_timeout_s):
             return await run_in_thread(
                 function, *arguments, limiter=self._limiter, abandon_on_cancel=True
             )
