@@ -26,6 +26,8 @@ def halt(run: RunDir) -> None:
     supervisor, agent = run.supervisor_pid(), agent_report(run) or {}
     children = [state.worker_pid, state.standby_pid, agent.get("agent_pid")]
     pids = [supervisor, *(pid for pid in children if pid and _parent(pid) == supervisor)]
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(os.getpgid(supervisor), signal.SIGKILL)  # or its standby would take over
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
