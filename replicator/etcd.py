@@ -68,6 +68,10 @@ class Unavailable(EtcdError):
     """No endpoint answers, or etcd has no quorum."""
 
 
+class NoAnswer(Unavailable):
+    """A request has used up its time. Unlike a refusal, that may be only a pause."""
+
+
 class OutOfSpace(Unavailable):
     """etcd answers, but refuses every write until an operator frees space and clears the NOSPACE alarm."""
 
@@ -343,7 +347,8 @@ class Etcd:
         """Lets requests continue, because etcd has lost nothing, or its data is restored."""
         self.went_back = False
         self._trusted.set()
-        self.check_needed = trio.Event()
+        if self.check_needed.is_set():
+            self.check_needed = trio.Event()
 
     def end_watches(self) -> None:
         """Lets all watches raise Compacted. After a restore, etcd's proxy continues them at their old revisions."""
@@ -481,7 +486,7 @@ class Etcd:
             if not self._trusted.is_set():
                 await self._trusted.wait()
         if not self._trusted.is_set():
-            raise Unavailable("etcd was unreachable, and may have lost data")
+            raise NoAnswer("etcd was unreachable, and may have lost data")
         seen = self.seen_revision
         answer = await self._ask(path, body)
         revision = int(answer["header"]["revision"])
@@ -514,9 +519,7 @@ class Etcd:
                 await trio.sleep(min(self._retry_s, max(0.0, deadline_s - trio.current_time())))
             if deadline_s - trio.current_time() <= 0.02:
                 self.distrust()
-                raise Unavailable(
-                    f"etcd ({self.names}) does not answer: {_name(endpoint)}: {reason}"
-                )
+                raise NoAnswer(f"etcd ({self.names}) does not answer: {_name(endpoint)}: {reason}")
 
     async def _post(
         self, endpoint: Endpoint, path: str, data: bytes, timeout_s: float

@@ -3,6 +3,8 @@
 Invariants:
 - Each live node has a record in etcd that is bound to a lease. When the lease expires, or a probe ends it
   (replicator.probes), all other nodes consider it dead. It returns with a new lease.
+- The lease of a job's node never expires, so a pause costs the node no file, lock or role. Only a probe ends it. A
+  second key, the heartbeat, does expire, and shows which nodes to probe.
 - All nodes watch the records, and a save changes the statistics of all. So nodes take turns to publish mere statistics:
   etcd sends a bounded number of them in a second, whatever the size of the cluster.
 """
@@ -19,12 +21,13 @@ import msgspec
 import trio
 
 from replicator.cluster_state import ClusterState
-from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, below, follow
-from replicator.schema import NODES, BadRecord, NodeRecord, decode, encode, node_key
+from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, NoAnswer, Txn, Unavailable, below, follow
+from replicator.schema import HEARTBEATS, NODES, BadRecord, NodeRecord, decode, encode, node_key
 
 log = logging.getLogger("ckptfs.cluster")
 
 RENEWALS_PER_LEASE = 4
+ENDLESS_S = 10**9  # etcd allows nine times that
 FOUND_DEAD_S = 2.0  # how long the result of another node's probe counts
 STATISTICS_PER_S = 1000  # messages to all nodes together
 FAILURES_PER_S = 20  # updates by all nodes together that name unreachable nodes
@@ -75,7 +78,7 @@ class Membership:
     """Keeps this node's record in etcd and knows the live nodes.
 
     `members`: the live nodes by name, as far as this node knows. They are also stored in *state*, so that a new worker
-    knows them at once.
+    knows them at once. `lost`: when probes have found nodes dead, also without etcd.
     """
 
     def __init__(
@@ -85,7 +88,10 @@ class Membership:
         state: ClusterState,
         local: LocalNode,
         lease_s: float,
+        *,
+        expires: bool = True,
     ) -> None:
+        self.expires = expires
         self._etcd = etcd
         self._node = node
         self._local = local
@@ -110,11 +116,17 @@ class Membership:
         self._renewing = trio.Lock()
         self._was_removed = trio.Event()
         self._found_dead_s: dict[str, float] = {}
+        self.lost: dict[str, float] = {}
+        self._heartbeat = 0  # its lease
+        self._answered_s = time.monotonic()
+        self._stopped_s: dict[str, float] = {}  # when the heartbeats of members have expired
 
     async def run(self) -> None:
         """Renews the lease and follows the other nodes until cancelled. The lease then expires; `leave` revokes it."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follow, self._etcd, NODES, self._on_records)
+            if not self.expires:
+                nursery.start_soon(follow, self._etcd, HEARTBEATS, self._on_heartbeats)
             await self._renew_regularly()
 
     async def _renew_regularly(self) -> None:
@@ -143,13 +155,22 @@ class Membership:
         if self._has_left:
             return
         began_s = boot_time_s()
+        if not self.expires:
+            await self._renew_heartbeat()
+            # a new worker takes the lease over, or the keys of the last one would stay for ever
+            own = None if self.lease else self.members.get(self._node)
+            if own is not None and await self._etcd.keep_alive(own.lease):
+                self.lease, self.granted_ns = own.lease, time.time_ns()
         if not self.lease or not await self._etcd.keep_alive(self.lease):
             if self.lease:
                 self._lapsed_s = time.monotonic()
-            self.lease = await self._etcd.grant(math.ceil(self._lease_s))
+            self.lease = await self._etcd.grant(
+                math.ceil(self._lease_s) if self.expires else ENDLESS_S
+            )
             self.granted_ns = time.time_ns()
             self._published = None
         self._valid_until_s = began_s + self._lease_s * VALID_SHARE
+        self._answered_s = time.monotonic()
         record = self._local.describe()
         now_s = trio.current_time()
         members, before_s, self._renewed_s = len(self.members), self._renewed_s, now_s
@@ -157,6 +178,42 @@ class Membership:
         if needs_update(self._published, record, now_s - self._published_s, members, is_turn):
             await self._etcd.txn(Txn().put(node_key(self._node), encode(record), self.lease))
             self._published, self._published_s = record, now_s
+
+    async def _renew_heartbeat(self) -> None:
+        if not self._heartbeat or not await self._etcd.keep_alive(self._heartbeat):
+            lease = await self._etcd.grant(math.ceil(self._lease_s))
+            try:
+                await self._etcd.txn(Txn().put(HEARTBEATS + self._node.encode(), b"1", lease))
+            except Unavailable:
+                raise
+            except EtcdError as error:
+                raise NoAnswer(f"a new lease has expired during a pause: {error}") from None
+            self._heartbeat = lease
+
+    async def _on_heartbeats(self, kvs: list[Kv], all_at: int) -> None:
+        if all_at:
+            await self.read()
+        beats = dict.fromkeys(self.members if all_at else (), False)
+        for kv in kvs:
+            beats[kv.key.removeprefix(HEARTBEATS).decode(errors="replace")] = kv.value is not None
+        for name, is_beating in beats.items():
+            if is_beating:
+                self._stopped_s.pop(name, None)
+            elif name in self.members:
+                self._stopped_s.setdefault(name, time.monotonic())
+
+    def silent_s(self) -> dict[str, float]:
+        """Returns for how long other members have sent no heartbeat. Only those of a job stay members then."""
+        return {
+            name: time.monotonic() - stopped_s + self._lease_s
+            for name, stopped_s in self._stopped_s.items()
+            if name in self.members and name != self._node
+        }
+
+    @property
+    def outage_s(self) -> float:
+        """For how long etcd has not answered; 0 if it does."""
+        return 0.0 if self.is_reachable else time.monotonic() - self._answered_s
 
     @property
     def has_valid_lease(self) -> bool:
@@ -166,7 +223,7 @@ class Membership:
     def has_lapsed(self, within_s: float) -> bool:
         """Returns whether the other nodes may have taken this one for dead in the last seconds."""
         is_overdue = bool(self.lease) and boot_time_s() > self._valid_until_s + self._margin_s
-        return is_overdue or time.monotonic() - within_s < self._lapsed_s
+        return (is_overdue and self.expires) or time.monotonic() - within_s < self._lapsed_s
 
     async def _on_records(self, kvs: list[Kv], all_at: int) -> None:
         """Updates `members`. *all_at*: *kvs* are the records of all nodes at this revision; 0: only changed ones."""
@@ -182,6 +239,9 @@ class Membership:
         # the watch can overtake the answer, and it reports no change twice
         if self._followed_revision <= max(revision, followed):
             self._update(kvs, revision)
+
+    async def until_changed(self) -> None:
+        await self._changed.wait()
 
     async def until_listed(self) -> None:
         """Waits until this node is among the members."""
@@ -202,6 +262,7 @@ class Membership:
                 members[name] = decode(NodeRecord, kv.key, kv.value)
                 if members[name].is_dead:
                     self._found_dead_s[name] = trio.current_time()
+                    self.lost.setdefault(name, trio.current_time())
             except BadRecord as error:
                 log.error("ignoring a node: %s", error)
         for name in self.members.keys() - members.keys():
@@ -210,6 +271,7 @@ class Membership:
             self._was_removed.set()
         for name in members.keys() - self.members.keys():
             log.info("node %s joined the cluster", name)
+            self.lost.pop(name, None)
         if members == self.members:
             return
         self.members = members

@@ -1,9 +1,10 @@
-"""Ends the lease of a dead node early, when a process waits for its checkpoint.
+"""Ends the lease of a dead node early, when a process waits for its checkpoint. In a job, nothing else ends it.
 
 Invariants:
 - Only the kernel of a node answers a probe, so a busy or restarting worker never looks dead. A node is dead if it
   refuses the connection although its supervisor keeps the port open, or if it answers no attempt for `DEAD_AFTER_S`. A
   shorter lease expires by itself before that. So a few seconds of packet loss cost a healthy job nothing.
+- In a job, silence is no proof. The heartbeat must have stopped too, and the job must have noticed a failure since.
 - A mistake loses nothing: the node gets a new lease, as after a partition. It is not repeated before the node has
   answered, so a firewall between two nodes does not end lease after lease.
 """
@@ -15,6 +16,7 @@ import errno
 import logging
 import socket
 from collections.abc import Collection
+from typing import Protocol
 
 import msgspec
 import trio
@@ -28,6 +30,7 @@ log = logging.getLogger("ckptfs.cluster")
 
 DEAD_AFTER_S = 10.0
 SILENCE_S = 2.0  # for one attempt: TCP itself would not try again between its seconds 7 and 15
+RANK_START_S = 4.0  # a node can take part in the start of ranks this long after its last heartbeat
 AT_ONCE = 32
 MAX_WAITING = 10_000
 
@@ -56,10 +59,21 @@ def knock(address: str, timeout_s: float = SILENCE_S) -> Knock:
     return Knock.ANSWERED
 
 
+class JobSigns(Protocol):
+    """What the job on this node has done since a time of trio's clock."""
+
+    def has_failed(self, since_s: float) -> bool:
+        """Returns whether one of its processes has died, or its command is being ended."""
+
+    async def has_regrouped(self, since_s: float) -> bool:
+        """Returns whether its launcher has started the ranks again."""
+
+
 class Probes:
     """Probes the members of *membership* for the node with the arena *own*. `run` must be running."""
 
-    def __init__(self, etcd: Etcd, membership: Membership, own: int) -> None:
+    def __init__(self, etcd: Etcd, membership: Membership, own: int, job: JobSigns) -> None:
+        self._job = job
         self._etcd = etcd
         self._membership = membership
         self._own = own
@@ -80,34 +94,73 @@ class Probes:
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
+            if not self._membership.expires:
+                nursery.start_soon(self._suspect_silent)
             async for name, record in self._waiting:
                 nursery.start_soon(self._probe, name, record)
 
+    async def _suspect_silent(self) -> None:
+        membership = self._membership
+        while True:
+            # each connection to a stopped worker stays in its backlog
+            await trio.sleep(max(1, len(membership.members) / AT_ONCE))
+            members = membership.members
+            names = members if membership.outage_s else {*membership.silent_s(), *membership.lost}
+            self.suspect([members[name].arena for name in names if name in members])
+
     async def _probe(self, name: str, record: NodeRecord) -> None:
         try:
-            found = await self._knock_patiently(record.address)
+            if self._membership.expires:
+                found = await self._knock_patiently(record.address)
+            else:
+                found = await self._knock_in_job(name, record.address)
             if found is Knock.ANSWERED:
                 self._ended.pop(name, None)
+                self._membership.lost.pop(name, None)
             elif found is Knock.SILENT or (found is Knock.REFUSED and record.keeps_port):
+                self._membership.lost.setdefault(name, trio.current_time())
                 await self._end_lease(name, record)
         except EtcdError as error:  # it may have ended already
             log.debug("cannot end the lease of node %s: %s", name, error)
         finally:
             self._suspects.discard(record.arena)
 
+    async def _knock(self, address: str) -> Knock:
+        return await run_in_thread(knock, address, limiter=self._limiter, abandon_on_cancel=True)
+
+    async def _knock_in_job(self, name: str, address: str) -> Knock:
+        """Returns SILENT only for a node that the job has given up."""
+        found, membership = await self._knock(address), self._membership
+        if found is Knock.REFUSED:
+            return found
+        stopped_s = membership.silent_s().get(name, 0.0)
+        silent_s = max(stopped_s, membership.outage_s)
+        since_s = trio.current_time() - silent_s
+        if found is not Knock.SILENT:
+            # its kernel answers, but torchrun may have gone on without its frozen processes
+            is_dropped = stopped_s and await self._job.has_regrouped(since_s + RANK_START_S)
+            return Knock.SILENT if is_dropped else found
+        if name in membership.lost:
+            return found  # etcd was unreachable at the verdict
+        if silent_s >= DEAD_AFTER_S and (
+            self._job.has_failed(since_s - DEAD_AFTER_S)  # an election of etcd prolongs heartbeats
+            or await self._job.has_regrouped(since_s + RANK_START_S)
+        ):
+            return found
+        return Knock.UNKNOWN
+
     async def _knock_patiently(self, address: str) -> Knock:
         for _ in range(round(DEAD_AFTER_S / SILENCE_S)):
             next_s = trio.current_time() + SILENCE_S
-            found = await run_in_thread(
-                knock, address, limiter=self._limiter, abandon_on_cancel=True
-            )
+            found = await self._knock(address)
             if found is not Knock.SILENT:
                 return found
             await trio.sleep_until(next_s)  # "no route to host" can come at once
         return Knock.SILENT
 
     async def _end_lease(self, name: str, record: NodeRecord) -> None:
-        if self._ended.get(name) == record.mounted_ns:
+        is_beating = name not in self._membership.silent_s()
+        if self._ended.get(name) == record.mounted_ns and is_beating:
             return
         key, dead = node_key(name), encode(msgspec.structs.replace(record, is_dead=True))
         txn = Txn().require_lease(key, record.lease).put(key, dead, record.lease)

@@ -195,7 +195,7 @@ RULES_KEY, OWNER_ID_KEY = b"_rules", b"_owner"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
 # key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
-UPLOADS = b"_upload/"
+UPLOADS, HEARTBEATS = b"_upload/", b"_heartbeat/"
 
 
 class NodeId(NamedTuple):

@@ -73,6 +73,7 @@ class Journal:
         self._clock = self._serial = 0
         self.outdated: set[str] = set()  # rows that an older value may have replaced at the keeper
         self.died_ns = 0  # the last end of a process that is not known to have ended well
+        self.failed_ns = 0  # the last end of one that is known to have died
         self.has_gaps = True  # the keeper may have rows that were deleted here
 
     def load(self, *, is_new_mount: bool, is_running: Callable[[Writer], bool]) -> None:
@@ -207,6 +208,8 @@ class Journal:
         )
         if not process.writer.has_ended_well:
             self.died_ns = process.writer.ended_ns
+        if process.writer.has_died:
+            self.failed_ns = process.writer.ended_ns
         self._report_end(process, process.writer.ended_ns)
         self._make_room()
 

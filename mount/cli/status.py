@@ -400,8 +400,10 @@ def cluster_lines(cluster: dict[str, Any]) -> Lines:
         waiting = count_text(cluster["waiting"], "change")
         since = duration_text(cluster["waiting_s"] or 0)
         state = "out of space" if cluster["etcd"] == "full" else cluster["etcd"]
-        text = f"etcd is {state} ({cluster['endpoints']}): {waiting} not published yet"
-        yield f"{text}, the oldest for {since}", "yellow"
+        text = f"etcd is {state} ({cluster['endpoints']})"
+        if cluster["waiting"]:
+            text += f": {waiting} not published yet, the oldest for {since}"
+        yield text, "yellow"
     for label, kind, colour in (
         ("copying from other nodes", "to_copy", ""),
         ("on fewer nodes than configured", "under_replicated", "yellow"),

@@ -96,7 +96,7 @@ class Coordinator:
         """Returns whether a keeper may answer. Without etcd there is none."""
         if self._cluster is None:
             return self._keeper is not None
-        return not self._cluster.catalog.is_offline
+        return not self._cluster.names.lacks_etcd
 
     # asking
 
@@ -167,7 +167,7 @@ class Coordinator:
             self.problem = ""
             return {}
         # an election is no problem, so wait for its end, unless an earlier status has waited in vain
-        may_end = not self.problem and not self._cluster.catalog.is_offline
+        may_end = not self.problem and not self._cluster.names.lacks_etcd
         with trio.move_on_after(STATUS_S), contextlib.suppress(CommandError):
             answer = await self.require(UploadsRequest(), STATUS_ELECTION_S if may_end else 0.0)
             self.problem = ""

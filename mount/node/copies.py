@@ -351,7 +351,9 @@ class Copies(CacheOwner):
         try:
             while True:  # each time, another node may publish
                 async with self._fsyncs:
-                    answer = await self._coordinator.require(request, uploads.durability.refused_s)
+                    answer = await self._coordinator.require(
+                        request, self._core.patience.read_timeout_s
+                    )
                 if not answer.timed_out:
                     return
         except CommandError as error:

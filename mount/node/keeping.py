@@ -1,6 +1,7 @@
 """The keeper, as each node sees it: its notes, the open writers, and the waits for its recoveries.
 
-Invariant: nothing waits for a keeper that cannot be reached for longer than its own time limit.
+Invariant: nothing waits for a keeper that cannot be reached for longer than its own time limit. In a job, that limit
+begins anew after a pause of etcd, a node or the store.
 """
 
 from __future__ import annotations
@@ -8,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -75,7 +78,7 @@ class Keeping:
     async def writers(self) -> list[OpenWriter]:
         """Returns the files that are open for writing: on all nodes if etcd answers."""
         own = self._core.own_files
-        if self._cluster is not None and not self._cluster.catalog.is_offline:
+        if self._cluster is not None and not self._cluster.names.lacks_etcd:
             with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
                 return await self._cluster.replicas.marks.read()
         if self._keeper is None and own.open_files.writing_inodes():
@@ -86,7 +89,7 @@ class Keeping:
     async def editors(self) -> list[Editor]:
         """Returns more about some of the `writers`."""
         editors = self._core.own_files.editors()
-        if self._cluster is not None and not self._cluster.catalog.is_offline:
+        if self._cluster is not None and not self._cluster.names.lacks_etcd:
             with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
                 editors += await self._cluster.replicas.marks.read_editors()
         return editors
@@ -132,12 +135,40 @@ class Keeping:
 
     async def until_recovered(
         self, path: bytes = b"", timeout_s: float | None = None, *, grace_s: float = 0.0
-    ) -> None:
-        """Waits until no recovery is pending at or below a path, for a limited time."""
+    ) -> bool:
+        """Waits until no recovery is pending at or below a path. Returns False if the time has run out."""
         timeout_s = self._recovery_s if timeout_s is None else min(timeout_s, self._recovery_s)
         if timeout_s > 0:
             with contextlib.suppress(CommandError):
-                await self.ask(RecoveredRequest(path, grace_s), timeout_s)
+                return await self.ask(RecoveredRequest(path, grace_s), timeout_s) is not None
+        return False
+
+    def _is_held_up(self) -> bool:
+        if self._cluster is not None and self._cluster.names.is_held_up():
+            return True
+        store = self._core.resources.store
+        return store is not None and store.silent_for_s() > PROGRESS_S
+
+    async def _outlast_pauses(self, wait: Callable[[], Awaitable[bool]]) -> None:
+        """Runs a limited *wait*. In a job, repeats it if a pause may be why it has failed."""
+        if math.isfinite(self._core.patience.read_timeout_s) or self._keeper is None:
+            await wait()
+            return
+
+        async def watch() -> None:
+            while not self._is_held_up():  # noqa: ASYNC110
+                await trio.sleep(MARK_S)
+            paused.set()
+
+        while True:
+            paused = trio.Event()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(watch)
+                is_done = await wait()
+                nursery.cancel_scope.cancel()
+            if is_done or not (paused.is_set() or self._is_held_up()):
+                return
+            await trio.sleep(POLL_S)
 
     async def delay_mount(self) -> None:
         """Delays a new mount while a recovery is pending, so that a job that starts next finds a whole checkpoint."""
@@ -157,16 +188,24 @@ class Keeping:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(report_progress)
-            await self.until_recovered(grace_s=grace_s)
+            await self._outlast_pauses(partial(self.until_recovered, grace_s=grace_s))
             nursery.cancel_scope.cancel()
 
     async def look(self, directory: str, waited_s: float = 0.0) -> None:
         """Waits until a job finds a whole save in a directory. The limit includes the *waited_s* of earlier looks."""
+        if self._cluster is not None:
+            self._cluster.replicas.job_failures.note_callers()
         if waited_s >= LOOK_S - MARK_S:
             return
         if (cluster := self._cluster) is None or (resting := self._resting) is None:
-            with trio.move_on_after(LOOK_S - waited_s), contextlib.suppress(CommandError):
-                await self._look_alone(directory)
+
+            async def look_alone() -> bool:
+                with trio.move_on_after(LOOK_S - waited_s), contextlib.suppress(CommandError):
+                    await self._look_alone(directory)
+                    return True
+                return False
+
+            await self._outlast_pauses(look_alone)
             return
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
@@ -177,7 +216,9 @@ class Keeping:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end_if_resting)
-            await self._look_with_keeper(cluster, directory, waited_s)
+            await self._outlast_pauses(
+                partial(self._look_with_keeper, cluster, directory, waited_s)
+            )
             nursery.cancel_scope.cancel()
 
     async def _look_alone(self, directory: str) -> None:
@@ -194,7 +235,8 @@ class Keeping:
 
     async def _look_with_keeper(
         self, cluster: ClusterMember, directory: str, waited_s: float
-    ) -> None:
+    ) -> bool:
+        """Returns whether the keeper has confirmed that no recovery is pending."""
         request = _look_into(directory)
         answer, began_s, membership = None, trio.current_time(), cluster.names.membership
         members, is_certain = membership.members.keys(), False
@@ -205,16 +247,19 @@ class Keeping:
                     if answer is not None and not answer.is_pending:
                         if answer.has_recovered:  # a cached directory may have moved aside
                             cluster.catalog.reader.expire()
-                        return
+                        return True
                     is_certain |= answer is not None and answer.is_certain
                     await trio.sleep(poll_s(began_s))
-                return
+                return False
             # etcd renews all leases after an election, so a lost node may have left only now
             if not (is_certain or members - membership.members.keys() or self._outage_s >= began_s):
                 break
+        if cluster.names.is_held_up():
+            return False
         log.warning("/%s: a recovery may be pending, but a process must go on", directory)
         if answer is None and not waited_s and (elected := self._coordinator.elected()) is not None:
             self._pause = elected.lease, trio.current_time() + LOOK_PAUSE_S
+        return False
 
     async def _has_etcd(self, cluster: ClusterMember) -> bool:
         """Returns whether etcd answers. Waits once in an outage: a lost node may have been its leader."""

@@ -308,7 +308,7 @@ async def node_status(node: Node) -> NodeStatus:
     uploads = await node.coordinator.ask_for_uploads()
     vfs, cluster, durable = node.vfs, node.cluster, store_status(node)
     if durable is not None and cluster is not None:
-        is_known = not node.coordinator.problem and not cluster.catalog.is_offline
+        is_known = not node.coordinator.problem and not cluster.names.lacks_etcd
         durable = cast("StoreStatus", {**durable, **uploads, "is_known": is_known})
     space, (files, directories) = vfs.arena.space(), vfs.index.counts()
     status: NodeStatus = {

@@ -96,9 +96,10 @@ class JobEndRequest(Request[answers.DrainAnswer], tag="job_end"):
     """A step of `ckptfs run` after its command.
 
     hurry: rules delay no upload until this node has left. list_unreplicated: its closed files that lack replicas.
+    give_up_silent: the command has failed or is being terminated, so a silent node counts as dead from now on.
     """
 
-    task: Literal["hurry", "list_unreplicated"]
+    task: Literal["hurry", "list_unreplicated", "give_up_silent"]
 
 
 class PersistRequest(PathRequest[answers.PersistAnswer], tag="persist"):

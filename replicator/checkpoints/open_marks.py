@@ -76,7 +76,7 @@ class OpenMarks:
             journal = self._own.journal
             if changed or journal.is_misleading or journal.backlog > MAX_BACKLOG:
                 await self._send_backlog(lease)
-                await send_with_rows(self._etcd, txn, journal, MAX_OPERATIONS)
+                await send_with_rows(self._etcd.txn, txn, journal, MAX_OPERATIONS)
                 self._published |= changed
 
     async def _send_backlog(self, lease: int) -> None:
@@ -89,7 +89,7 @@ class OpenMarks:
             self._journal_lease = lease
             journal.send_again()
         while journal.backlog > MAX_OPERATIONS:
-            await send_with_rows(self._etcd, Txn(), journal, MAX_OPERATIONS)
+            await send_with_rows(self._etcd.txn, Txn(), journal, MAX_OPERATIONS)
 
     async def read_editors(self) -> list[Editor]:
         """Returns the editors of other live nodes. Raises EtcdError."""

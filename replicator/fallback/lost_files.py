@@ -70,7 +70,7 @@ class LostFiles:
     """Falls back to older versions of lost files.
 
     *is_recovered* returns whether the keeper has nothing left to do in a directory (its key).
-    *timeout_s*: how long an open waits for a node to be declared dead.
+    *timeout_s*: how long an open waits for a node to be declared dead. It begins anew while *is_held_up*.
     """
 
     def __init__(
@@ -84,7 +84,9 @@ class LostFiles:
         is_recovered: Callable[[str], Awaitable[bool]],
         *,
         timeout_s: float,
+        is_held_up: Callable[[], bool],
     ) -> None:
+        self._is_held_up = is_held_up
         self._metadata = metadata
         self._catalog = metadata.catalog
         self._cache = metadata.cache
@@ -146,6 +148,8 @@ class LostFiles:
             if record is None or await self._is_readable(record):
                 break
             has_waited = True
+            if self._is_held_up():
+                deadline_s = trio.current_time() + self._timeout_s
             try:
                 if await self.find_lost([record]):
                     lost_s = lost_s or trio.current_time()

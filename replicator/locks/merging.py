@@ -94,9 +94,9 @@ class Merger:
             if not (self._changes.sees_writes(node) or self._is_appended(node)):
                 self._changes.want_base(node)
             async with self._turn(self._inodes.ino(node)), self._changes.renewing_base(node):
-                deadline_s = trio.current_time() + WAIT_S
+                left_s = WAIT_S  # a wait for etcd or another node does not count
                 while not await self._try(node):
-                    if trio.current_time() > deadline_s:
+                    if (left_s := left_s - RETRY_S) < 0:
                         log.error("cannot merge inode %d yet: another node keeps writing it", node)
                         raise FsError(errno.EIO)
                     await trio.sleep(RETRY_S)

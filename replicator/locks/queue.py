@@ -34,6 +34,7 @@ from fs.types import InodeNumber
 from replicator.etcd import EtcdError, Kv, Txn, TxnResult, Unavailable, below
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
+from replicator.metadata.hard_mount import until_answered
 from replicator.metadata.records import Found, Place, name_key
 from replicator.schema import decode, encode
 
@@ -98,6 +99,7 @@ class EtcdLockQueue:
 
     def __init__(self, metadata: ClusterMetadata, membership: Membership, timeout_s: float) -> None:
         self._etcd = metadata.etcd
+        self._transactions = metadata.transactions
         self._inodes = metadata.inodes
         self._catalog = metadata.catalog
         self._membership = membership
@@ -187,7 +189,7 @@ class EtcdLockQueue:
     async def _overtake(self, claim: Claim, exclusive: list[Kv]) -> bool:
         """Moves a shared claim to the front if a shared lock is held. Returns whether it did."""
         name, first = self._name(claim), min(exclusive, key=_rank)
-        shared, _ = await self._etcd.get_range(*below(name.head(_KINDS[False])))
+        shared = await self._transactions.read_range(*below(name.head(_KINDS[False])))
         if claim.scope:  # a node keeps its shared claim when its upgrade is granted
             writers = _arenas(exclusive, is_exclusive=True) | {self._arena}
             shared = [kv for kv in shared if not _arenas([kv], is_exclusive=False) & writers]
@@ -204,18 +206,18 @@ class EtcdLockQueue:
 
     async def _lease(self) -> int:
         if not self._membership.lease:
-            await self._membership.refresh()
+            await until_answered(self._transactions.may_wait, self._membership.refresh)
         return self._membership.lease
 
     async def _send(self, txn: Txn) -> TxnResult | None:
         """Executes a transaction. None: its lease has ended, and there is a new one. Raises EtcdError."""
         lease = self._membership.lease
         try:
-            return await self._etcd.txn(txn)
+            return await self._transactions.send(txn)
         except Unavailable:
             raise
         except EtcdError:
-            await self._membership.refresh()
+            await until_answered(self._transactions.may_wait, self._membership.refresh)
             if self._membership.lease == lease:
                 raise
         return None
@@ -258,8 +260,11 @@ class EtcdLockQueue:
         places = self._inodes.cache.places(claim.number)[:1]
         async with self._limiter:
             if not self._catalog.is_offline:
-                with contextlib.suppress(EtcdError), self._catalog.access.noticing_outage():
-                    result = await self._etcd.txn(self._with_reads(Txn(), claim, places))
+                with (
+                    contextlib.suppress(EtcdError, FsError),
+                    self._catalog.access.noticing_outage(),
+                ):
+                    result = await self._transactions.send(self._with_reads(Txn(), claim, places))
                     await self._learn_record(claim.number, places, result)
                     rivals = self._rivals(claim, result)
                     self._note_contention(claim.number, bool(rivals))
@@ -281,9 +286,10 @@ class EtcdLockQueue:
         self._used.set()
         if not self._catalog.is_offline and self._membership.lease:
             try:
-                with self._catalog.access.noticing_outage():
-                    await self._etcd.txn(txn)
-                    return
+                await self._etcd.txn(txn)
+                return
+            except Unavailable as error:
+                self._catalog.go_offline(error)
             except EtcdError as error:
                 log.warning("cannot change a lock, will retry: %s", error)
         self._is_outdated = True

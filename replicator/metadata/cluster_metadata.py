@@ -25,6 +25,7 @@ from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, Went
 from replicator.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
 from replicator.metadata.changes import Namespace
 from replicator.metadata.cluster_catalog import ClusterCatalog
+from replicator.metadata.hard_mount import MayWait
 from replicator.metadata.inode_writer import HolderChooser
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.listings import LEARNED_AT_ONCE
@@ -99,6 +100,7 @@ class ClusterMetadata:
         peers: PeerListings | None = None,
         has_lapsed: Callable[[float], bool] = lambda within_s: False,
         journal: Journal | None = None,
+        may_wait: MayWait = None,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -108,7 +110,7 @@ class ClusterMetadata:
         self.cache = inodes.cache
         self.inodes = inodes
         self.transactions = Transactions(
-            etcd, me.name, inodes.recover, fault, fresh=fresh, journal=journal
+            etcd, me.name, inodes.recover, fault, fresh=fresh, journal=journal, may_wait=may_wait
         )
         self.namespace = Namespace(me, inodes.cache.remembered)
         self.settler = Settler(inodes, self.namespace, self.transactions)
@@ -171,13 +173,15 @@ class ClusterMetadata:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._refresh_listings)
             nursery.start_soon(self.trimmer.run)
-            is_started = False
+            if self.transactions.may_wait is not None:
+                nursery.start_soon(self._check_beside, restorer)
+            is_started = is_settled = False
             while True:
                 if not is_started and self.cache.remembered(ROOT_NUMBER) is not None:
                     is_started = True
                     task_status.started()
-                if not self.transactions.claimed.is_set() or self.catalog.is_offline:
-                    await self._reconnect(restorer, rejoin)
+                if not is_settled or self.catalog.is_offline:
+                    is_settled = await self._reconnect(restorer, rejoin)
                     continue
                 try:
                     if not is_started:  # a node without tables answers nothing before etcd does
@@ -191,6 +195,15 @@ class ClusterMetadata:
                         self.catalog.go_offline(WentBack())
                 except EtcdError as error:
                     self.catalog.go_offline(error)
+
+    async def _check_beside(self, restorer: LossCheck) -> None:
+        """Lets requests continue after a pause of etcd that has caught `run` itself in a call."""
+        while True:
+            await self.etcd.check_needed.wait()
+            await trio.sleep(RETRY_S)
+            if self.etcd.check_needed.is_set() and self.transactions.claimed.is_set():
+                with contextlib.suppress(EtcdError):
+                    await restorer.is_intact()
 
     async def _until_disconnected(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -295,14 +308,15 @@ class ClusterMetadata:
                 raise Unavailable("etcd has no root directory")
             root = result.found[0][0].value or b""
 
-    async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> None:
-        """Tries once to reach etcd and to settle the offline changes."""
+    async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> bool:
+        """Tries once to reach etcd and to settle the offline changes. Returns whether it has."""
         self.settled_ns = 0
         try:
             await restorer.check()
             await rejoin()
             count = len(self.cache)
-            await self.settle()
+            if self.catalog.is_offline or not self.transactions.claimed.is_set():
+                await self.settle()
             if self.catalog.is_offline:  # nothing has changed since the cache was found empty
                 self.catalog.go_online()
                 log.warning("etcd is back; %d changes were settled", count)
@@ -314,6 +328,8 @@ class ClusterMetadata:
                 log.error("cannot settle offline changes, will retry: %s", error)
             self.catalog.go_offline(error)
             await trio.sleep(RETRY_S)
+            return False
+        return True
 
     async def settle(self) -> None:
         """Settles all offline changes. Raises EtcdError, FsError.

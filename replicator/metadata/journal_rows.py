@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from fs.keeper.journal import Journal
-from replicator.etcd import Etcd, Txn, TxnResult
+from replicator.etcd import Txn, TxnResult
 
 WRITERS = b"journal/"  # the election follows all keys that begin with "writer"
 MAX_OPERATIONS = 120  # etcd accepts 128 in a transaction
@@ -13,7 +15,9 @@ def rows_head(arena: int) -> bytes:
     return WRITERS + b"%05x/" % arena
 
 
-async def send_with_rows(etcd: Etcd, txn: Txn, journal: Journal, limit: int) -> TxnResult:
+async def send_with_rows(
+    send: Callable[[Txn], Awaitable[TxnResult]], txn: Txn, journal: Journal, limit: int
+) -> TxnResult:
     """Executes a transaction together with up to *limit* unsent rows. Raises EtcdError."""
     rows, head = journal.unsent(max(0, limit)), rows_head(journal.arena)
     for name, value in rows.values.items():
@@ -23,6 +27,6 @@ async def send_with_rows(etcd: Etcd, txn: Txn, journal: Journal, limit: int) -> 
             txn.put(head + name.encode(), value)
     result = None
     try:
-        return (result := await etcd.txn(txn))
+        return (result := await send(txn))
     finally:
         journal.settle(rows, has_arrived=result is not None and result.succeeded)

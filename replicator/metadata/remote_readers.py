@@ -3,7 +3,8 @@
 Invariants:
 - A reader costs nothing while the file keeps its contents. Its version becomes a held version (fs.cache.pins) just
   before they are changed or freed. On the publishing node, its object gets a spare key instead of disappearing.
-- A node stops being a reader when it says so, when it is silent and has lost its lease, or after `SILENT_S`.
+- A node stops being a reader when it says so, when it is silent and has lost its lease, or after `SILENT_S`. The
+  node of a job may pause for longer.
 - The versions are recorded in the index. A new worker keeps them until their readers had time to repeat their requests.
 """
 
@@ -76,9 +77,11 @@ class RemoteReaders:
         if version in self._held:
             self._held.changes += 1  # replicator.checkpoints.holder releases it
 
-    def expire(self, version: VersionId, members: Container[str]) -> None:
+    def expire(self, version: VersionId, members: Container[str], *, may_pause: bool) -> None:
         """Forgets the readers of a version that have stopped asking. *members*: the nodes that have a lease."""
         for reader, asked_s in list(self._asked_s.get(version[0], {}).get(version[1], {}).items()):
+            if may_pause and reader in members:
+                continue
             if time.monotonic() > asked_s + (SILENT_S if reader in members else GRACE_S):
                 self.remove(reader, version)
 

@@ -26,7 +26,8 @@ from fs.keeper.journal import Journal
 from fs.metadata.catalog import no_fault
 from fs.threads import in_slices
 from fs.types import Fault, InodeNumber, Op
-from replicator.etcd import PAGE_KEYS, Etcd, Txn, TxnResult, Unavailable, below
+from replicator.etcd import PAGE_KEYS, Etcd, Kv, NoAnswer, Txn, TxnResult, Unavailable, below
+from replicator.metadata.hard_mount import MayWait, until_answered
 from replicator.metadata.journal_rows import MAX_OPERATIONS, send_with_rows
 from replicator.metadata.records import Found, Known, Unknown, View, encode, is_head
 from replicator.schema import OpRecord, decode, epoch_key, ops_head
@@ -76,7 +77,9 @@ class Transactions:
         *,
         fresh: bool,
         journal: Journal | None = None,
+        may_wait: MayWait = None,
     ) -> None:
+        self.may_wait = may_wait
         self._etcd = etcd
         self._node = node
         self._epoch_key = epoch_key(node)
@@ -135,11 +138,22 @@ class Transactions:
 
     async def require_claim(self) -> None:
         """Waits for `claim`. Raises Unavailable."""
+        await until_answered(self.may_wait, self._await_claim)
+
+    async def _await_claim(self) -> None:
         with trio.move_on_after(CLAIM_S):
             if not self.claimed.is_set():
                 await self.claimed.wait()
         if not self.claimed.is_set():
-            raise Unavailable("etcd does not answer")
+            raise NoAnswer("etcd does not answer")
+
+    async def send(self, txn: Txn) -> TxnResult:
+        """Executes a transaction for a call. Raises EtcdError."""
+        return await until_answered(self.may_wait, self._etcd.txn, txn)
+
+    async def read_range(self, start: bytes, end: bytes, revision: int = 0) -> list[Kv]:
+        """Reads keys for a call. Raises EtcdError."""
+        return (await until_answered(self.may_wait, self._etcd.get_range, start, end, revision))[0]
 
     # reading
 
@@ -172,18 +186,18 @@ class Transactions:
             part, txn = wanted[start : start + KEYS_PER_READ], Txn()
             for key in part:
                 self._get(txn, key, PAGE_KEYS if lists else 1)
-            result = await self._etcd.txn(txn)
+            result = await self.send(txn)
             found += self._found(part, result)
             for key, kvs in zip(part, result.found, strict=True):
                 if len(kvs) == PAGE_KEYS:
                     after, end = kvs[-1].key + b"\0", below(key)[1]
-                    rest, _ = await self._etcd.get_range(after, end, result.revision)
+                    rest = await self.read_range(after, end, result.revision)
                     found += [Found.of(kv, result.revision) async for kv in in_slices(rest)]
         return found
 
     async def count(self, head: bytes) -> int:
         """Returns how many keys begin with *head*, without reading them. Raises EtcdError."""
-        return (await self._etcd.txn(Txn().get(*below(head), count_only=True))).counts[0]
+        return (await self.send(Txn().get(*below(head), count_only=True))).counts[0]
 
     async def read_changed(
         self, head: bytes, after_revision: int, limit: int
@@ -193,7 +207,7 @@ class Transactions:
         Also returns how many keys there are in all, and the revision of the answer.
         """
         txn = Txn().get(*below(head), limit=limit, after_revision=after_revision)
-        result = await self._etcd.txn(txn)
+        result = await self.send(txn)
         found = [Found.of(kv, result.revision) for kv in result.found[0]]
         return found, result.counts[0], result.revision
 
@@ -275,9 +289,9 @@ class Transactions:
         room = min(ROWS_PER_CHANGE, MAX_OPERATIONS - len(view.writes) - len(view.cleared))
         self._fault("cluster:before_txn")
         if self._journal is None:
-            result = await self._etcd.txn(txn)
+            result = await self.send(txn)
         else:
-            result = await send_with_rows(self._etcd, txn, self._journal, room)
+            result = await send_with_rows(self.send, txn, self._journal, room)
         self._fault("cluster:after_txn")
         if result.succeeded:
             self._slot_revisions[slot] = result.revision

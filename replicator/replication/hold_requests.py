@@ -101,4 +101,6 @@ class HoldServer:
             await trio.sleep(EXPIRY_CHECK_S)
             async for version in in_slices(list(self._held.read)):
                 with contextlib.suppress(FsError):  # the next check tries again
-                    self._readers.expire(version, self._membership.members)
+                    self._readers.expire(
+                        version, self._membership.members, may_pause=not self._membership.expires
+                    )

@@ -16,6 +16,7 @@ import contextlib
 import errno
 import itertools
 import logging
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -108,7 +109,9 @@ class OpenVersions:
         self._fetcher = fetcher
         self._server = server
         self._publisher = publisher
-        self._patience_s = min(read_timeout_s, MAX_PATIENCE_S)
+        self._patience_s = (
+            read_timeout_s if math.isinf(read_timeout_s) else min(read_timeout_s, MAX_PATIENCE_S)
+        )
         self._readings: dict[VersionId, _Reading] = {}
         self._unsent: dict[str, dict[VersionId, None]] = {}  # by node, while a task sends to it
         self._opened, self._answered, self._moved = Signal(), Signal(), Signal()

@@ -8,6 +8,7 @@ Invariants:
 - Before a round of uploads, the publishing node writes to etcd which objects it will change. Its successor asks the
   object store for their state. All other objects are known from the records that follow each change.
 - Only the publishing node follows the records of all objects. The others follow those of the files that they wrote.
+  The exception to both is the second node of two, which must answer alone if the first one dies.
 - Large files do not pass through the publishing node: the nodes that have them upload them
   (replicator.uploads.delegation). Its successor continues these uploads (replicator.uploads.shared_uploads).
 - While etcd is unreachable, nothing is published.
@@ -15,6 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Callable, Iterator
@@ -54,6 +56,7 @@ ELECTION_RETRY_S = 5.0  # pause after an attempt that failed
 NOBODY = b""
 OBJECTS = b"object/"  # head of the records of all objects
 READERS_S = 1.0  # a reader asks a new publishing node at once
+NAMES_S = 3.0  # etcd may have died after it has sent the records
 PAGE_OBJECTS = 200  # applied at once
 
 
@@ -62,6 +65,9 @@ class ClusterView(Protocol):
 
     def is_offline(self) -> bool:
         """Returns whether etcd is unreachable."""
+
+    def is_in_pair(self) -> bool:
+        """Returns whether this node follows all names and objects also if it is not elected."""
 
     async def catch_up(self) -> None:
         """Returns when this node knows all names and the rules. Raises EtcdError."""
@@ -159,7 +165,7 @@ class Leader:
     async def _wait_for_turn(self) -> None:
         """Becomes the publishing node when there is none. Until then, follows the objects of files written here."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._follow_objects, object_key(self._arena))
+            nursery.start_soon(self._follow_unelected)
             while not self._is_elected():
                 changed = self.changed.next
                 try:
@@ -169,6 +175,16 @@ class Leader:
                 with trio.move_on_after(POLL_S):
                     await changed.wait()
             nursery.cancel_scope.cancel()
+
+    async def _follow_unelected(self) -> None:
+        while True:
+            is_in_pair = self._view.is_in_pair()
+            async with trio.open_nursery() as nursery:
+                head = OBJECTS if is_in_pair else object_key(self._arena)
+                nursery.start_soon(self._follow_objects, head)
+                while self._view.is_in_pair() == is_in_pair:
+                    await self._membership.until_changed()
+                nursery.cancel_scope.cancel()
 
     def _is_elected(self) -> bool:
         is_writer = self._writer == self._me and self._lease == self._membership.lease
@@ -231,6 +247,11 @@ class Leader:
         gathering = Gathering(lambda _: True)
 
         async def on_objects(kvs: list[Kv], snapshot_revision: int) -> None:
+            if head == OBJECTS and not self._records.is_publisher:
+                # the record of a file that this node does not know yet would be dropped
+                limit_s = math.inf if snapshot_revision else NAMES_S
+                with trio.move_on_after(limit_s), contextlib.suppress(EtcdError):
+                    await self._view.catch_up()
             if snapshot_revision and not self._records.is_publisher:
                 await self._replace_known(head, kvs)
                 return

@@ -70,7 +70,7 @@ async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> C
     found["doubts"] = judged.doubts if judged else []
     rules = [(each.rule.path, each.rule.group) for each in node.core.resources.policy.rules]
     found["rules"] = rules if any(group for _, group in rules) else []
-    is_offline = node.cluster is not None and node.cluster.catalog.is_offline
+    is_offline = node.cluster is not None and node.cluster.names.lacks_etcd
     is_silent = node.keeper is not None and judged is None
     return CheckpointsAnswer(**found, is_offline=is_offline, is_keeper_silent=is_silent)
 

@@ -18,6 +18,10 @@ HURRY_S = 2.0  # without a cluster, a request ends the delays of rules for this 
 
 
 async def do_job_end(node: Node, request: JobEndRequest, job: Job) -> DrainAnswer:
+    if request.task == "give_up_silent":
+        if node.cluster is not None:
+            node.cluster.replicas.job_failures.is_ending = True
+        return DrainAnswer()
     await node.vfs.writing.catch_up()
     if (cluster := node.cluster) is None:
         if request.task == "hurry" and node.uploads is not None:

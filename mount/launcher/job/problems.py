@@ -1,7 +1,8 @@
 """Chooses the lines of `ckptfs status` that belong in the output of a job. Pure.
 
 Invariants:
-- A problem is news once. It is news again only after an absence of REPEAT_S.
+- A problem is news once. It is news again only after an absence of REPEAT_S. But a line that says "so ... wait:"
+  is news once a minute.
 - Lines that differ only in numbers are one problem, as are uploads that fail for one cause. But a time of day
   names an event, so each recovery is news.
 """
@@ -13,8 +14,9 @@ from typing import Any
 
 from mount.cli.status import report_lines
 
-REPEAT_S = 600
+REPEAT_S, WAIT_REPEAT_S = 600, 60
 MAX_KNOWN = 200
+_WAIT = re.compile(r", so [a-z ]+ wait: ")
 _TIME_OF_DAY = re.compile(r"\b\d\d:\d\d:\d\d\b")
 # "step_5/a.pt", "3m 20s", "1.5 GiB", "2 files"
 _NUMBERS = re.compile(r"(?:[^\s\d]*\d\S* ?)+(?:(?:[KMGT]iB|B|attempts?|changes?|files?)\b)?")
@@ -24,6 +26,8 @@ def problems_in(report: dict[str, Any], *, is_ending: bool = False) -> dict[str,
     """Returns the problems in the status of a mount: for each kind, its first line. *is_ending*: nodes may leave."""
     # Each healthy save has writers, and files whose replicas are under way. A long wait for memory has a warning.
     report = report | {"writers": None}
+    if "error" in report:
+        report["error"] = f"the worker does not answer, so calls wait: {report['error']}"
     if cluster := report.get("cluster"):
         is_degraded = cluster["degraded"] and not is_ending
         report["cluster"] = cluster | {"under_replicated_files": 0, "degraded": is_degraded}
@@ -59,6 +63,7 @@ class ProblemNews:
     def __init__(self) -> None:
         self.unconfirmed: set[str] = set()
         self._seen_s: dict[str, float] = {}
+        self._said_s: dict[str, float] = {}  # of the waits among them
 
     def take(
         self, problems: dict[str, str], now_s: float, *, is_last: bool = False
@@ -74,4 +79,9 @@ class ProblemNews:
         news = {kind: problems[kind] for kind in new if is_last or kind in self.unconfirmed}
         self.unconfirmed = set(new) - news.keys()
         self._seen_s |= dict.fromkeys(news, now_s)
+        self._said_s = {kind: s for kind, s in self._said_s.items() if kind in self._seen_s}
+        for kind, said_s in self._said_s.items():
+            if kind in problems and now_s - said_s >= WAIT_REPEAT_S and not is_last:
+                news[kind] = problems[kind]
+        self._said_s |= {kind: now_s for kind, text in news.items() if _WAIT.search(text)}
         return news

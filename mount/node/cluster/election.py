@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 
 import trio
 
@@ -19,8 +20,13 @@ class Election:
     """The elected node is the publishing node. Without an object store (no *leader*), it has the lowest name."""
 
     def __init__(
-        self, membership: Membership, metadata: ClusterMetadata, leader: Leader | None
+        self,
+        membership: Membership,
+        metadata: ClusterMetadata,
+        leader: Leader | None,
+        is_in_pair: Callable[[], bool],
     ) -> None:
+        self._is_in_pair = is_in_pair
         self._node = metadata.me.name
         self._membership = membership
         self._metadata = metadata
@@ -81,6 +87,8 @@ class Election:
                     nursery.cancel_scope.cancel()
 
     def _needs_names(self) -> bool:
+        if self._is_in_pair():
+            return True
         return self._membership.is_elected if self._leader is None else self._leader.needs_names
 
     def _is_connected(self) -> bool:

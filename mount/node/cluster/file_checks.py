@@ -31,6 +31,7 @@ class FileChecks:
         self._index = core.index
         self._paths = core.paths
         self._timeout_s = core.settings.read_timeout_s
+        self._patience_s = core.patience.read_timeout_s
         self._rules = replicas.rules
         self._locations = replicas.locations
         self._holders = replicas.holders
@@ -77,7 +78,7 @@ class FileChecks:
                 counters |= answers
             if progress != before:
                 before, since_s = progress, trio.current_time()
-            elif trio.current_time() - since_s > timeout_s:
+            elif trio.current_time() - since_s > (self._patience_s if is_possible else timeout_s):
                 keys = self._paths.keys(ino)
                 why = "no other node copies the file" if is_possible else "no other node has space"
                 path = keys[0] if keys else f"inode {ino}"

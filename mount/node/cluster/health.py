@@ -5,14 +5,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Container
-from pathlib import Path
 
 from mount.config.settings import Settings, wants_tls
 from mount.node.cluster.joining import ClusterAccess
 from mount.node.cluster.names import ClusterNames
 from mount.protocol.answers import MAX_LISTED
 from mount.protocol.permissions import caller
-from replicator.etcd import ENDPOINTS
 from replicator.etcd_space import REMEDY, EtcdSpace
 from replicator.joining import describe_old_nodes
 from replicator.transport.link import Credentials
@@ -30,16 +28,16 @@ class NodeHealth:
         self._settings = settings
         self._rules = access.rules
         self._membership = names.membership
-        self._catalog = names.metadata.catalog
+        self._names = names
         self._etcd_space = etcd_space
-        self._runs_etcd = bool(settings.tls) and Path(settings.tls, ENDPOINTS).exists()
+        self._runs_etcd = names.runs_etcd
         self._certificate = _check_certificate(access.credentials, access.identity.node)
 
     def etcd_state(self) -> str:
         """Returns the state of etcd: "reachable", "unreachable" or "full" (it refuses changes)."""
         if self._etcd_space.status is not None and self._etcd_space.status.is_full:
             return "full"
-        return "unreachable" if self._catalog.is_offline else "reachable"
+        return "unreachable" if self._names.lacks_etcd else "reachable"
 
     def why_waiting(self) -> str:
         """Says why etcd delays uploads; "" if it does not."""
@@ -48,6 +46,30 @@ class NodeHealth:
             return ""
         problem = "out of space" if state == "full" else "unreachable"
         return f"waits for etcd, which is {problem} and keeps the order of uploads"
+
+    def waits(self, *, is_reading: bool) -> list[str]:
+        """Says for what the calls of a job wait. *is_reading*: this node is downloading."""
+        membership = self._membership
+        if self._names.lacks_etcd and not self._names.metadata.is_offline:
+            others = ", ".join(sorted(membership.members.keys() - {self._settings.node})[:3])
+            line = (
+                f"the job's etcd has not answered for {membership.outage_s:.0f} s, so calls wait: check whether "
+                f"this node or another one ({others or 'there is none'}) is stopped or cut off"
+            )
+            return [line]
+        silent_s = membership.silent_s()
+        lines = [
+            f"node {name} has been silent for {silent_s[name]:.0f} s, so transfers wait: if it is dead, "
+            "cancel the job, and the other nodes store their copies"
+            for name in sorted(silent_s)
+        ]
+        if is_reading and not lines and not membership.expires:
+            failing = self._names.peers.failures().keys() & membership.members
+            lines += (
+                f"node {name} does not answer this node, so transfers wait: check the network between them"
+                for name in sorted(failing)
+            )
+        return lines[:MAX_LISTED]
 
     def copy_errors(self, holders: Container[str] | None = None) -> list[str]:
         """Describes failing copies between nodes. *holders*: only copies from these nodes."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -108,7 +109,7 @@ class ClusterMember:
 
     async def open_writers(self) -> list[OpenWriter] | None:
         """Returns the files that are open for writing on all nodes, or None if etcd does not answer."""
-        if not self.catalog.is_offline:
+        if not self.names.lacks_etcd:
             with contextlib.suppress(EtcdError):
                 return await self.replicas.marks.read()
         return None
@@ -129,7 +130,8 @@ class ClusterMember:
         nursery.start_soon(replicas.hold_server.run)
         nursery.start_soon(names.membership.run)
         on_progress()
-        with trio.move_on_after(FIRST_READ_TIMEOUT_S) as first_read:
+        is_hard = math.isinf(self._core.patience.read_timeout_s)
+        with trio.move_on_after(math.inf if is_hard else FIRST_READ_TIMEOUT_S) as first_read:
             await nursery.start(names.metadata.run, self.restorer, self._rejoin)
         if first_read.cancelled_caught:
             raise CkptfsError(

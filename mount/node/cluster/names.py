@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -13,7 +15,7 @@ from fs.policy.grouping import Grouping
 from fs.posix.vfs import Vfs
 from fs.upload.recorder import ChangeNotices
 from mount.config.cluster_rules import ClusterRules
-from mount.config.settings import parse_address
+from mount.config.settings import Settings, parse_address
 from mount.node.cache import Cache
 from mount.node.cluster.election import Election
 from mount.node.cluster.joining import ClusterAccess
@@ -21,6 +23,7 @@ from mount.node.core import Core
 from mount.node.cycles import Cycles
 from mount.node.uploads import Uploads
 from replicator.cluster_state import ClusterState
+from replicator.etcd import ENDPOINTS
 from replicator.membership import Membership
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.inodes import Inodes
@@ -48,9 +51,16 @@ class ClusterNames:
     ) -> None:
         resources, settings, index = core.resources, core.settings, core.index
         etcd, identity = access.etcd, access.identity
+        self.runs_etcd = runs_etcd(settings)
+        self._is_job = resources.is_job
         self.background = BackgroundTasks()
         self.membership = Membership(
-            etcd, identity.node, ClusterState(index), cycles.local_node.stand_in(), settings.lease_s
+            etcd,
+            identity.node,
+            ClusterState(index),
+            cycles.local_node.stand_in(),
+            settings.lease_s,
+            expires=math.isfinite(core.patience.lease_s),
         )
         self.hello = Hello(VERSION, identity.cluster, identity.node)
         self.peers = PeerClient(
@@ -91,6 +101,7 @@ class ClusterNames:
             peers=cycles.peer_listings.stand_in(),
             has_lapsed=self.membership.has_lapsed,
             journal=core.own_files.journal,
+            may_wait=partial(_may_wait, core, self.membership) if resources.is_job else None,
         )
 
         self.leader: Leader | None = None
@@ -102,16 +113,49 @@ class ClusterNames:
                 self.membership,
                 self.records,
                 uploads.publisher,
-                NamesAndRules(self.metadata, access.rules),
+                NamesAndRules(self.metadata, access.rules, self.is_in_pair),
                 settings.lease_s,
             )
             cycles.commits.bind(self.leader)
-        self.election = Election(self.membership, self.metadata, self.leader)
+        self.election = Election(self.membership, self.metadata, self.leader, self.is_in_pair)
         store_names = None if uploads is None else StoreNames(inodes, uploads.transfer.store)
         self.peer_names = PeerNames(
             self.metadata, self.peers, self.election.other_nodes, store_names
         )
         cycles.peer_listings.bind(self.peer_names)
+
+    def is_in_pair(self) -> bool:
+        """Returns whether the loss of one other node would leave this one offline, with nobody to ask.
+
+        It then follows all names and objects, like the elected node. A job recovers its quorum instead.
+        """
+        return self.runs_etcd and not self._is_job and len(self.membership.members) == 2
+
+    @property
+    def lacks_etcd(self) -> bool:
+        """Whether this node is offline, or its calls wait for etcd."""
+        is_silent = self.membership.joined.is_set() and not self.membership.is_reachable
+        return self.metadata.is_offline or (self._is_job and is_silent)
+
+    def is_held_up(self) -> bool:
+        """Returns whether a job waits for etcd or a node, so that its other time limits must not run."""
+        membership, may_wait = self.membership, self.metadata.transactions.may_wait
+        silent_s = max([membership.outage_s, *membership.silent_s().values()])
+        return may_wait is not None and silent_s > 0 and may_wait(silent_s)
+
+
+def runs_etcd(settings: Settings) -> bool:
+    """Returns whether the members of etcd are nodes of the cluster."""
+    return bool(settings.tls) and Path(settings.tls, ENDPOINTS).exists()
+
+
+def _may_wait(core: Core, membership: Membership, waited_s: float) -> bool:
+    """Returns whether the call of a job waits on for etcd."""
+    # A dead node stays a member only if the quorum has died with it. `ckptfs run` gets some time to recover that.
+    since_s = trio.current_time() - core.settings.read_timeout_s
+    if any(at_s < since_s for name, at_s in membership.lost.items() if name in membership.members):
+        return False
+    return waited_s < core.patience.read_timeout_s
 
 
 async def _check_reported(uploads: Uploads, stored: StoredObject) -> None:
@@ -178,7 +222,10 @@ class CachedContents:
 class NamesAndRules:
     """Implements replicator.uploads.leader.ClusterView."""
 
-    def __init__(self, metadata: ClusterMetadata, rules: ClusterRules) -> None:
+    def __init__(
+        self, metadata: ClusterMetadata, rules: ClusterRules, is_in_pair: Callable[[], bool]
+    ) -> None:
+        self.is_in_pair = is_in_pair
         self._metadata = metadata
         self._rules = rules
 

@@ -11,6 +11,7 @@ from fs.metadata.paths import ObjectKeys
 from fs.policy.rules import Policy, Rule
 from mount.config.settings import parse_address
 from mount.node.cache import Cache
+from mount.node.cluster.job_failures import JobFailures
 from mount.node.cluster.joining import ClusterAccess
 from mount.node.cluster.names import ClusterNames
 from mount.node.core import Core
@@ -119,7 +120,7 @@ class ClusterReplicas:
             fetcher,
             self.hold_server,
             lambda: None if names.leader is None else names.leader.node,
-            settings.read_timeout_s,
+            core.patience.read_timeout_s,
         )
         cycles.open_versions.bind(self.open_versions)
         broker = Broker()
@@ -245,6 +246,7 @@ class ClusterReplicas:
             names.book.grouping,
             is_recovered,
             timeout_s=2 * settings.lease_s + settings.read_timeout_s,
+            is_held_up=names.is_held_up,
         )
         self.snapshots = Snapshots(
             metadata.inodes, locations, log_copier, self.offers, self.copier.waiting
@@ -260,7 +262,8 @@ class ClusterReplicas:
         settings, node, locations = core.settings, access.identity.node, self.locations
         metadata, membership, peers = names.metadata, names.membership, names.peers
         self.marks = OpenMarks(access.etcd, core.own_files, membership)
-        self.probes = Probes(access.etcd, membership, access.identity.number)
+        self.job_failures = JobFailures(core)
+        self.probes = Probes(access.etcd, membership, access.identity.number, self.job_failures)
         probe_s = min(PROBE_S, settings.lease_s / 2)
         self.site = ClusterSite(
             names.book,

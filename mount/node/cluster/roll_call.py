@@ -44,7 +44,8 @@ class RollCall:
         called = (members & samples.keys()) - {self._metadata.me.arena}
         has_etcd = self._membership.has_valid_lease and not self._metadata.catalog.is_offline
         if has_etcd and len(called) > MAX_CALLED:
-            called &= self.silent
+            stopped = (self._membership.members[name].arena for name in self._membership.silent_s())
+            called &= {*self.silent, *stopped}
         called -= self._valid_until_s.keys()
         answered: set[int] = set()
 

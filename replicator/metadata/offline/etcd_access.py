@@ -1,7 +1,8 @@
 """Tracks whether etcd is reachable, and executes changes there or on this node.
 
 Invariants:
-- While etcd is unreachable, changes are made on this node only, and settled afterwards (settling.py).
+- While etcd is unreachable, changes are made on this node only, and settled afterwards (settling.py). A job
+  waits instead (replicator.metadata.hard_mount).
 - A name of which nothing is known is an error, never a missing file. Before a directory is first used, other nodes
   are asked for its names (replicator.metadata.peer_names). A name that only the object store shows is an error too.
 """
@@ -20,7 +21,7 @@ import trio
 
 from fs.errors import FsError
 from fs.types import InodeNumber, Op
-from replicator.etcd import EtcdError, OutOfSpace, Unavailable
+from replicator.etcd import EtcdError, NoAnswer, OutOfSpace, Unavailable
 from replicator.metadata.inodes import Inodes
 from replicator.metadata.listings import Listings
 from replicator.metadata.records import (
@@ -79,6 +80,8 @@ class EtcdAccess:
 
     def go_offline(self, error: Exception) -> None:
         """Makes changes only on this node from now on, because etcd is unreachable or full."""
+        if self._is_awaited(error):
+            return
         if not self.is_offline:
             state = "out of space" if isinstance(error, OutOfSpace) else "unreachable"
             log.error("etcd is %s; changes stay on this node until it is back: %s", state, error)
@@ -86,6 +89,9 @@ class EtcdAccess:
             with self._index.transaction():
                 self._cache.forget_listings(MAX_LISTING_AGE_S)
         self.went_offline.set()
+
+    def _is_awaited(self, error: Exception) -> bool:
+        return self._transactions.may_wait is not None and isinstance(error, NoAnswer)
 
     def go_online(self) -> None:
         """Uses etcd again after an outage."""
@@ -132,10 +138,13 @@ class EtcdAccess:
 
     @contextlib.contextmanager
     def noticing_outage(self) -> Iterator[None]:
-        """Leaves the block if etcd is unreachable, and continues without it."""
+        """Leaves the block if etcd is unreachable, and continues without it. In a job, raises FsError EIO."""
         try:
             yield
         except Unavailable as error:
+            if self._is_awaited(error):
+                log.warning("%s; a call gets EIO", error)
+                raise FsError(errno.EIO, str(error)) from None
             self.go_offline(error)
 
     async def wait_for(self, keys: Iterable[bytes], timeout_s: float = math.inf) -> None:

@@ -37,8 +37,11 @@ import trio
 
 from fs.keeper.book import KeptSeries
 from fs.types import SpaceUse
+from mount.config import active
+from mount.config.loader import LoadedSettings
 from mount.config.settings import Settings
 from mount.node.builder import import_stages
+from mount.system.run_dir import RunDir
 from replicator.transport.lateness import Lateness
 from replicator.transport.loopback import LoopbackSecret
 from tests.support.nodes.memory_store import MemoryStore
@@ -76,6 +79,7 @@ class Cluster:
         self.store = MemoryStore(now_ns=self.clock.time_ns)
         self.on_store_request: Callable[[], None] = lambda: None
         self.has_spare_cores = True
+        self.is_job = False  # whether `ckptfs run` makes the next mounts
         self.jobs_outlive_mounts = False
         self.nodes: list[Node] = []
         self.errors: list[str] = []
@@ -94,6 +98,12 @@ class Cluster:
         settings |= {"node": name} if settings["cluster"] else {"insecure_loopback": False}
         run_dir = self._directory / str(len(self.nodes))
         node = Node(name, run_dir, msgspec.convert(settings, Settings), self.network, self.nursery)
+        if self.is_job:
+            job = RunDir(run_dir.name, run_dir.parent)
+            run_dir.mkdir()
+            job.job_mark.touch()
+            origins = dict.fromkeys(settings, "the test")
+            active.save_for_mount(job, LoadedSettings(node._settings, origins, None, []))
         self.nodes.append(node)
         self.trace("mount", name)
         await node.mount()

@@ -50,6 +50,8 @@ class Network:
         self.bytes_per_s = bytes_per_s
         self.listeners: dict[tuple[str, int], Listener] = {}
         self.etcd = EtcdServer(clock)
+        self.delays_s = dict.fromkeys(LINKS, 0.0)  # of each answer
+        self.store_hangs_until_s = 0.0  # as a hard mount does: its requests never time out
         self._rng = rng
         self._in_use = {PEERS: trio.Lock(), STORE: trio.Lock()}
 
@@ -61,8 +63,15 @@ class Network:
         if size_bytes > UNMETERED_BYTES:
             async with self._in_use[link]:
                 await self.clock.sleep(size_bytes / self.bytes_per_s)
+        await self.delay(link)
         await self.travel()
         self.clock.touch()
+
+    async def delay(self, link: str) -> None:
+        if self.delays_s[link]:
+            await self.clock.sleep(self.delays_s[link])
+        while link == STORE and trio.current_time() < self.store_hangs_until_s:
+            await self.clock.sleep_until(self.store_hangs_until_s)
 
 
 def _is_cut(worker: Worker, link: str) -> bool:
@@ -151,7 +160,9 @@ class EtcdServer:
                 elif renewed_s + ttl_s <= now_s:
                     self._revoke(lease)
             if self._leases:
-                await self._clock.sleep_until(min(map(sum, self._leases.values())))
+                next_s = min(map(sum, self._leases.values()))
+                # a short lease may join the endless ones of a job
+                await self._clock.sleep_until(next_s if next_s < now_s + 1e6 else now_s + 1)
             else:
                 self._granted = trio.Event()
                 await self._granted.wait()
@@ -209,6 +220,10 @@ class VirtualEtcd(etcd.Etcd):
             answer = None
             if self._is_connected():
                 answer = self._network.etcd.answer(path, METHODS[path].request.decode(data))
+                if self._network.delays_s[ETCD] > timeout_s:
+                    answer = None
+                else:
+                    await self._network.delay(ETCD)
                 await self._network.travel()
             if answer is None or not self._is_connected():
                 await self._network.clock.sleep(timeout_s)
