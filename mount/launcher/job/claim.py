@@ -14,9 +14,9 @@ import math
 import os
 import socket
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,13 +26,12 @@ from fs.storage.base import (
     OWNER_KEY,
     ObjectMissing,
     ObjectStore,
-    StoreError,
-    StoreRefused,
 )
 from mount.cli.output import say_error, say_warnings
 from mount.launcher.job.boards import ERRORS, Board
-from mount.launcher.job.meeting import CLAIM_NOTE, FIRST_NOTICE_S, WaitNotice
+from mount.launcher.job.meeting import CLAIM_NOTE
 from mount.launcher.job.processes import pause_start
+from mount.launcher.job.start_waits import LOOK_S, NOTICE_S, RETRY_S, Stopwatch, WaitNotice
 from mount.launcher.job.step import JobStep
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
@@ -40,12 +39,9 @@ from mount.system.shared_state import OWNERS_FILE
 CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
 OVERDUE_S = 30.0  # a live job renews its claim within 10 s, or a lease later
 WATCH_S = 12.0
-LOOK_S = 7.0  # a longer time between two looks may be an outage of the store
-RETRY_S = 2.0
 KNOCK_S, KNOCKS_AT_ONCE = 0.5, 64
 # without the record, the next start waits until the claim has expired
 _ERRORS = (*ERRORS, msgspec.DecodeError, UnicodeError, RecursionError)
-T = TypeVar("T")
 
 
 class _Owner(msgspec.Struct):
@@ -120,19 +116,6 @@ class Silence:
     def is_overdue(self) -> bool:
         # The age alone could come from a wrong clock, or an outage of the store.
         return self._watched_s >= WATCH_S and max(self.age_s, self._watched_s) > OVERDUE_S
-
-
-def patiently(call: Callable[[], T]) -> T:
-    """Repeats a call while the store does not answer. Raises StoreError after CLAIM_S, and JobError."""
-    deadline_s, notice = time.monotonic() + CLAIM_S, WaitNotice(FIRST_NOTICE_S)
-    while True:
-        try:
-            return call()
-        except StoreError as error:
-            if isinstance(error, (StoreRefused, ObjectMissing)) or time.monotonic() > deadline_s:
-                raise
-            notice.update(f"the store ({error})")
-        pause_start(RETRY_S)
 
 
 def place_of(run: RunDir) -> str:
@@ -237,7 +220,7 @@ class JobClaim:
         *places*: of the nodes of this start. *known*: the addresses of the nodes of the owner *known_id*, as an arena
         has them; "" for one whose arena is in this start.
         """
-        deadline_s, has_said = time.monotonic() + CLAIM_S, False
+        waited, notice, has_said = Stopwatch(), WaitNotice(NOTICE_S), False
         while True:
             try:
                 owner = _owner(self.store)
@@ -249,11 +232,12 @@ class JobClaim:
                 return Predecessor()
             if not refusal:
                 return Predecessor(owner.id, record is not None)
-            if time.monotonic() > deadline_s:
+            if waited.look() > CLAIM_S:
                 raise CkptfsError(refusal)
             if not has_said:
                 say_error(f"waiting up to {CLAIM_S:.0f} s: {refusal}")
                 has_said = True
+            notice.update(f"the end of the last owner of {self.store.describe()}")
             pause_start(RETRY_S)
 
     def _release_if_ended(

@@ -21,7 +21,6 @@ import trio
 
 from fs.checkpoints.records import SeriesRecord, may_hold_weights, unpack
 from fs.checkpoints.writes import role_in_job
-from fs.errors import CkptfsError
 from fs.keeper.keeper import FOLLOWED, NOTES
 from fs.metadata.bucket_entries import NO_ETAG, path_of_key
 from fs.metadata.object_table import StoredObject
@@ -55,7 +54,7 @@ from replicator.metadata.records import Place, Record, replace
 from replicator.schema import StoredObjectRecord
 from replicator.uploads.bucket_import import Importer
 
-SETTLE_S, POLL_S = 180.0, 0.05
+POLL_S = 0.05
 
 
 class StoreVerdict(NamedTuple):
@@ -274,15 +273,11 @@ async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
 
 async def _await_settled(etcd: Etcd) -> set[int]:
     """Waits until etcd has the changes of all live nodes. Returns their arenas."""
-    with trio.move_on_after(SETTLE_S):
-        while True:
-            nodes = (await read_members(etcd)).values()
-            if nodes and all(node.settled_ns for node in nodes):
-                return {node.arena for node in nodes}
-            await trio.sleep(POLL_S)
-    raise CkptfsError(
-        f"the nodes have not published their files within {SETTLE_S:.0f} s; start the job again"
-    )
+    while True:
+        nodes = (await read_members(etcd)).values()
+        if nodes and all(node.settled_ns for node in nodes):
+            return {node.arena for node in nodes}
+        await trio.sleep(POLL_S)
 
 
 async def _forget(etcd: Etcd, tree: _EtcdTree, key: str, arenas: set[int]) -> None:

@@ -24,7 +24,7 @@ from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import arena_id
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
 from fs.storage.checksums import digest
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.ownership import Owner
@@ -32,6 +32,7 @@ from fs.types import ROOT_INO, Attr
 from fs.upload.collisions import LEFT_BY_KILL, Collision, record_collisions
 from fs.upload.proof import KnownObject
 from mount.launcher.job.claim import last_owner
+from mount.launcher.job.start_waits import is_outage
 from mount.launcher.job.store_changes import (
     OutsideChange,
     StoreSurvey,
@@ -48,10 +49,15 @@ from mount.system.run_dir import RunDir
 
 
 def catch_up(run: RunDir, store: ObjectStore, command: Sequence[str] = ()) -> str:
-    """Prepares an unmounted job for the next start. Returns why it cannot be used, or ""."""
+    """Prepares an unmounted job for the next start. Returns why it cannot be used, or "".
+
+    Raises StoreError if the store does not answer.
+    """
     try:
         return with_retries(lambda: _catch_up(run, store, command))
     except Exception as error:  # the job can always start from the store
+        if isinstance(error, StoreError) and is_outage(error):
+            raise
         return f"they cannot be compared with the {kind_of(store)} ({error})"
 
 

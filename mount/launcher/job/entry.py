@@ -29,11 +29,11 @@ from mount.launcher.job import places
 from mount.launcher.job.allocation import job_of, restarts_of
 from mount.launcher.job.boards import ERRORS, make_hidden
 from mount.launcher.job.claim import JobClaim, Silence, place_of
-from mount.launcher.job.meeting import ADMISSION_S, NOTICE_S, Meeting, Stage, WaitNotice, pauses
+from mount.launcher.job.meeting import Meeting, Stage, pauses
 from mount.launcher.job.presence import BEAT_S, Sighting, StartNotes, StartPresence
 from mount.launcher.job.processes import pause_start
+from mount.launcher.job.start_waits import NOTICE_S, WaitNotice, is_outage
 from mount.launcher.job.step import JobStep
-from mount.launcher.job.team_start import START_S
 from mount.launcher.job.turns import Action, JobStart, Phase, Turn, choose_turn, phase_for
 from mount.system.run_dir import RunDir
 
@@ -152,7 +152,8 @@ class JobEntry:
                     meeting.post("turn", f"{action.value}={session}")
             if meeting is None:
                 return action, None
-            _await(meeting, lambda: bool(meeting.posted("turn")))
+            whom = f"node {meeting.first}, which looks for other jobs in {self._directory}"
+            _await(meeting, whom, lambda: bool(meeting.posted("turn")))
             word, _, session = min(meeting.posted("turn")).partition("=")
             action = Action(word)
             if action in (Action.MOUNT, Action.CONTEND):
@@ -167,7 +168,11 @@ class JobEntry:
             return {place: is_free}
         meeting.post("place", f"{meeting.node}={place}={is_free:d}")
         if meeting.is_first:
-            _await(meeting, lambda: len(meeting.posted("place")) >= len(meeting.nodes))
+            _await(
+                meeting,
+                "the other nodes",
+                lambda: len(meeting.posted("place")) >= len(meeting.nodes),
+            )
         offers = (words.split("=") for words in meeting.posted("place"))
         return {place: free == "1" for _, place, free in offers}
 
@@ -176,17 +181,16 @@ class JobEntry:
             if not self._notes.path.exists():
                 make_hidden(self._claim.store)
         notice, shown = WaitNotice(3 * BEAT_S), None
-        asked_s: dict[str, float] = {}
-        failing_since_s = time.monotonic()
-        for pause_s in pauses(START_S):
+        for pause_s in pauses():
             try:
                 others = self._others.find(free)
-            except OSError:  # NFS answers ESTALE for a note that was just replaced
-                if time.monotonic() - failing_since_s > KNOCK_S:
+            except OSError as error:
+                # NFS also answers ESTALE for a note that was just replaced
+                if not is_outage(error):
                     break
+                notice.update(f"the store ({error})")
                 pause_start(POLL_S)
                 continue
-            failing_since_s = time.monotonic()
             turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
             action, cause = turn
             # train.py saves step_500, and submits its evaluation or its successor
@@ -198,11 +202,10 @@ class JobEntry:
                 continue
             if cause is None or action in (Action.BARE, Action.CONTEND):
                 return turn
-            if action is Action.JOIN:
-                if meeting is not None and meeting.ask_to_join(cause.session):
-                    return turn
-                if time.monotonic() - asked_s.setdefault(cause.id, time.monotonic()) > ADMISSION_S:
-                    break
+            if action is Action.JOIN and meeting and meeting.ask_to_join(cause.session):
+                return turn
+            if action is Action.JOIN and meeting is not None:
+                meeting.pause(notice, self._awaited(cause), 0)  # the board may refuse the request
             notice.update(self._awaited(cause))
             pause_start(min(pause_s, POLL_S) * random.uniform(0.5, 1))
         return Turn(Action.CONTEND)
@@ -251,9 +254,10 @@ class JobEntry:
                 say_warnings([f"the directory may lack the newest files of that job; {remedy}"])
 
 
-def _await(meeting: Meeting, is_done: Callable[[], bool]) -> None:
+def _await(meeting: Meeting, whom: str, is_done: Callable[[], bool]) -> None:
     """Raises CkptfsError."""
-    for pause_s in pauses(START_S + NOTICE_S):
+    notice = WaitNotice(NOTICE_S / 2)
+    for pause_s in pauses():
         left = meeting.at(Stage.LEFT)
         if left:
             meeting.refresh()  # a listing is no snapshot
@@ -261,6 +265,4 @@ def _await(meeting: Meeting, is_done: Callable[[], bool]) -> None:
             return
         if left:
             raise CkptfsError(f"node {min(left)} could not start; see its message")
-        pause_start(pause_s)
-        meeting.refresh()
-    raise CkptfsError(f"waited {START_S:.0f} s for the other nodes; see the output there")
+        meeting.pause(notice, whom, pause_s)

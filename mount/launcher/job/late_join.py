@@ -18,17 +18,22 @@ from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting, Stage
 from mount.launcher.job.peers import JobPeers
 from mount.launcher.job.places import state_directory, token_file
+from mount.launcher.job.start_waits import FIRST_NOTICE_S, RETRY_S, WaitNotice, patiently
 from mount.system.run_dir import RunDir
 
 POLL_S = 4.0
-TOKEN_S = 240.0  # it is handed out during the first half of this time
+# It is handed out during the first half of this time, and revoked when the nodes have mounted.
+TOKEN_S = 3 * 3600.0
 STRANDED_S = 15.0  # by then, a node that is only cut off has said so on the board
 
 
 def join_running(meeting: Meeting, mount: JobMount) -> None:
     """Mounts a node that has been admitted. Raises CkptfsError, OSError."""
     meeting.refresh()
-    if invitation := meeting.invitation():
+    notice = WaitNotice(FIRST_NOTICE_S)
+    while meeting.outage_s:
+        meeting.pause(notice, "the store", RETRY_S)
+    if invitation := patiently(meeting.invitation):
         mount.join_late(meeting.node, *invitation)
         meeting.mark(Stage.MOUNTED)
     if not invitation or meeting.at(Stage.DRAINING) or meeting.at(Stage.UPLOADED):

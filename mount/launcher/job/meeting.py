@@ -31,23 +31,26 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from fs.errors import CkptfsError
-from fs.storage.base import StoreRefused
-from mount.cli.output import say
+from fs.storage.base import ObjectMissing, StoreRefused
 from mount.launcher.job.boards import ERRORS, Board, DirectoryBoard, NotPrivate
 from mount.launcher.job.job_mark import joined_name
 from mount.launcher.job.processes import pause_start
+from mount.launcher.job.start_waits import FIRST_NOTICE_S as FIRST_NOTICE_S
+from mount.launcher.job.start_waits import NOTICE_S as NOTICE_S
+from mount.launcher.job.start_waits import Stopwatch, is_outage
+from mount.launcher.job.start_waits import WaitNotice as WaitNotice
 from mount.launcher.job.step import JobStep, unique_name
 
-GATHER_S = 300.0
 ALONE_S = 30.0  # a node that may have a store of its own waits this long for a second node
+GATHER_S = 300.0  # the same if that one may be late
 SECOND_BOARD_S = 5.0
+REFUSED_S = 15.0  # a start fails if its board refuses notes for this long
 ADMISSION_S = 90.0  # then a step that has not answered a latecomer counts as killed
 SETTLE_S = 5.0  # an elastic job starts below its limit if no node has come for this long
 RETURN_S = 30.0  # the same after an unfinished start, whose nodes may return with their RAM
 CLAIM_NOTE = "claim"  # see mount.launcher.job.claim
 FIRST_POLL_S, POLL_S = 0.02, 2.0
-FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
-WAITING_S = 7200.0  # no job waits this long for its turn (mount.launcher.job.entry)
+WAITING_S = 7200.0  # a job that waits for its turn has read its notes by then
 MAX_LISTED = 8
 _HELLO = re.compile(
     r"hello\.(?P<key>\w+)\.(?P<rank>[0-9]{1,6})(x(?P<share>[0-9]{1,6}))?"
@@ -72,7 +75,7 @@ class Stage(enum.Enum):
     LEFT = "left"
 
 
-def pauses(timeout_s: float) -> Iterator[float]:
+def pauses(timeout_s: float = math.inf) -> Iterator[float]:
     """Yields growing times between polls, until a timeout."""
     began_s = time.monotonic()
     while (waited_s := time.monotonic() - began_s) < timeout_s:
@@ -83,19 +86,6 @@ def listed(noun: str, items: Sequence[object]) -> str:
     """Returns for example "rank 2", or "ranks 1, 2 and 30 more"."""
     more = f" and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
     return f"{noun}{'s' * (len(items) > 1)} {', '.join(map(str, items[:MAX_LISTED]))}{more}"
-
-
-class WaitNotice:
-    """Says for whom a node waits: after *delay_s*, and again if that has changed."""
-
-    def __init__(self, delay_s: float) -> None:
-        self._due_s = time.monotonic() + delay_s
-        self._said = ""
-
-    def update(self, whom: str) -> None:
-        if whom != self._said and time.monotonic() >= self._due_s:
-            say(f"ckptfs: waiting for {whom}", err=True)
-            self._said, self._due_s = whom, time.monotonic() + NOTICE_S
 
 
 class Meeting:
@@ -116,9 +106,10 @@ class Meeting:
         self._greetings = {f"welcome.{step.key}", *(hello[0] for hello in hellos)}
         self._invitation = f"invitation.{self._session}"
         self._names: set[str] = set()
-        self._unsent: set[str] = set()
+        self._unsent: dict[str, str] = {}  # texts by name
         self.is_private = board.is_private
         self._failing_since_s = math.inf
+        self._error: Exception | None = None
         self.node = step.node
         self.first = "" if running else hellos[0]["node"]
         self.is_first = step.rank == 0 and self.node == self.first
@@ -135,10 +126,11 @@ class Meeting:
         with self._refreshing:
             try:
                 for name in sorted(self._unsent):
-                    self._board.write(name)
-                    self._unsent.remove(name)
+                    self._board.write(name, self._unsent[name])
+                    del self._unsent[name]
                 names = self._board.names()
-            except ERRORS:
+            except ERRORS as error:
+                self._error = error
                 self._failing_since_s = min(self._failing_since_s, time.monotonic())
                 raise
             self._names, self._failing_since_s = self._names | names, math.inf
@@ -153,10 +145,18 @@ class Meeting:
         """For how long the board has failed; 0 if it works."""
         return max(0.0, time.monotonic() - self._failing_since_s)
 
+    def pause(self, notice: WaitNotice, whom: str, seconds: float) -> None:
+        """Makes one turn of a wait in the start. Raises CkptfsError after a signal, or if the board keeps refusing."""
+        if self.outage_s > REFUSED_S and not is_outage(self._error):
+            raise _cannot_meet(self._board, self._error)
+        notice.update(f"the store ({self._error})" if self.outage_s else whom)
+        pause_start(seconds)
+        self.refresh()
+
     def mark(self, stage: Stage) -> None:
         """Tells the other nodes about this node's progress. After an error, `refresh` tries again."""
         self._has_left |= stage is Stage.LEFT
-        self._unsent.add(f"{stage.value}.{self._session}.{self.node}")
+        self._unsent[f"{stage.value}.{self._session}.{self.node}"] = ""
         self.refresh()
 
     def at(self, stage: Stage) -> set[str]:
@@ -165,12 +165,8 @@ class Meeting:
         return {node for node in self.nodes if prefix + node in self._names}
 
     def post(self, topic: str, words: str, text: str = "") -> None:
-        """Leaves a note. Only one with a *text* raises CkptfsError or OSError; `refresh` repeats the others."""
-        name = f"{topic}.{self._session}.{words}"
-        if text:
-            self._board.write(name, text)
-        else:
-            self._unsent.add(name)
+        """Leaves a note. After an error, `refresh` tries again."""
+        self._unsent[f"{topic}.{self._session}.{words}"] = text
         self.refresh()
 
     def posted(self, topic: str) -> set[str]:
@@ -209,9 +205,9 @@ class Meeting:
         self._board.write(self._invitation, f"{address} {token}")
 
     def invitation(self) -> tuple[str, str] | None:
-        """Returns address and token, once the first node has mounted."""
+        """Returns address and token, once the first node has mounted. Raises one of ERRORS."""
         if self._invitation in self._names:
-            with contextlib.suppress(*ERRORS):
+            with contextlib.suppress(FileNotFoundError, ObjectMissing):
                 address, _, token = self._board.read(self._invitation).partition(" ")
                 return address, token
         return None
@@ -224,7 +220,7 @@ class Meeting:
         nodes = [joined_name(node, self._session) for node in self.nodes]
         requests = {f"late.{running}.{node}" for node in nodes}
         self._greetings |= requests
-        self._unsent |= requests - self._names
+        self._unsent |= dict.fromkeys(requests - self._names, "")
         self.refresh()
         return all(f"{Stage.ADMITTED.value}.{running}.{node}" in self._names for node in nodes)
 
@@ -278,6 +274,10 @@ class Meeting:
         self._board.close()
 
 
+def _cannot_meet(board: Board, error: Exception | None) -> CkptfsError:
+    return CkptfsError(f"{board.place}: the nodes cannot meet there: {error}")
+
+
 def _past_their_turn(names: set[str]) -> set[str]:
     """Returns the notes and greetings of the sessions that have begun to mount."""
     topics = "offer.", f"{Stage.MOUNTED.value}."
@@ -304,9 +304,9 @@ class _Arrival:
         rank = f"{step.rank}x{step.share}" if step.share > 1 else step.rank
         self._hello = f"hello.{step.key}.{rank}.{nonce}.{step.node}"
         self._host = step.rendezvous and hashlib.sha256(step.rendezvous.encode()).hexdigest()[:12]
-        self._asked_s: dict[str, float] = {}  # by running session
+        self._asked: dict[str, Stopwatch] = {}  # by running session
         self._admitted_by = ""
-        self._changed_s = time.monotonic()
+        self._unchanged = Stopwatch()
         self.awaits_admission = False
         self._has_arrived = False
         self._seen: list[re.Match[str]] = []
@@ -344,7 +344,7 @@ class _Arrival:
         return Meeting(self._board, self._step, hellos)
 
     def _requests(self) -> list[str]:
-        return [f"late.{session}.{self._late_node}" for session in self._asked_s]
+        return [f"late.{session}.{self._late_node}" for session in self._asked]
 
     def _ask_to_join(self, names: set[str]) -> None:
         """Asks the sessions of this job that may still run. A killed one never answers."""
@@ -352,7 +352,7 @@ class _Arrival:
         for note in filter(None, map(_RUNNING.fullmatch, names)):
             if note["key"] == self._step.key:
                 hosts[note["session"]].add(note["host"])
-        self.awaits_admission, now_s = False, time.monotonic()
+        self.awaits_admission = False
         for session, known in hosts.items():
             if self._host and known != {_ANY} and self._host not in known:
                 continue  # another job of the same size
@@ -360,7 +360,8 @@ class _Arrival:
                 self._admitted_by = session
             elif (request := f"late.{session}.{self._late_node}") not in names:
                 self._board.write(request)
-            self.awaits_admission |= now_s - self._asked_s.setdefault(session, now_s) < ADMISSION_S
+            asked = self._asked.setdefault(session, Stopwatch())
+            self.awaits_admission |= asked.look() < ADMISSION_S
 
     def _shared_ranks(self) -> int:
         """Returns the number of ranks on the nodes that have come, if one has several. Otherwise 0."""
@@ -376,7 +377,7 @@ class _Arrival:
             return step.rank == 0 and ranks == step.nodes
         if not step.elastic_nodes:
             return [int(hello["rank"]) for hello in seen] == list(range(step.nodes))
-        is_settled = time.monotonic() - self._changed_s > settle_s and not self.awaits_admission
+        is_settled = self._unchanged.look() > settle_s and not self.awaits_admission
         return len(seen) >= step.elastic_nodes or (len(seen) >= step.nodes and is_settled)
 
     def _greet(self) -> list[re.Match[str]]:
@@ -390,7 +391,7 @@ class _Arrival:
             board.write(self._hello)
         before, self._seen = self._seen, self._hellos(names | {self._hello})
         if [hello[0] for hello in before] != [hello[0] for hello in self._seen]:
-            self._changed_s = time.monotonic()
+            self._unchanged = Stopwatch()
         if welcome in names and self._hello in (welcomed := board.read(welcome).split()):
             return self._hellos(welcomed)
         self._ask_to_join(names)
@@ -430,9 +431,9 @@ def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False)
     arrivals = [_Arrival(board, step) for board in boards]
     main, notice, began_s = arrivals[0], WaitNotice(FIRST_NOTICE_S), time.monotonic()
     patience_s = ALONE_S if step.may_be_alone and not may_be_late else GATHER_S
-    may_be_alone = step.may_be_alone
+    may_be_alone, alone, refused = step.may_be_alone, Stopwatch(), Stopwatch()
     try:
-        for pause_s in pauses(GATHER_S):
+        for pause_s in pauses(math.inf):
             waited_s = time.monotonic() - began_s
             for arrival in arrivals if waited_s > SECOND_BOARD_S else [main]:
                 if (meeting := arrival.poll()) is not None:
@@ -443,16 +444,23 @@ def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False)
             if isinstance(main.error, NotPrivate) and len(arrivals) == 1:
                 raise main.error
             may_be_alone = may_be_alone and not main.has_company
-            if may_be_alone and waited_s > patience_s and not main.awaits_admission:
-                break
-            hint = "; if each node has its own store, pass --nodes 1" if may_be_alone else ""
+            if is_outage(main.error):
+                alone = Stopwatch()  # the others cannot show themselves either
+            if may_be_alone:
+                if alone.look() > patience_s and not main.awaits_admission:
+                    break
+            elif any(one.error is None or is_outage(one.error) for one in arrivals):
+                refused = Stopwatch()
+            elif refused.look() > REFUSED_S:
+                raise _cannot_meet(boards[0], main.error)
+            hint = "; each node must run `ckptfs run` once, with the same store" * (
+                waited_s > NOTICE_S
+            )
+            if may_be_alone:
+                hint = "; if each node has its own store, pass --nodes 1"
             notice.update(main.awaited() + hint)
             pause_start(pause_s)
     finally:
         for arrival in arrivals:
             arrival.withdraw()
-    if may_be_alone:
-        return None
-    raise CkptfsError(
-        f"waited {GATHER_S:.0f} s for {main.awaited()}; each node must run `ckptfs run` once, with the same --durable"
-    )
+    return None

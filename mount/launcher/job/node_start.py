@@ -2,14 +2,14 @@
 
 Invariants:
 - The store has a new owner before it is compared with the RAM, so a node that was only cut off changes it no more.
-- Any failure of a warm start raises NotWarm, except for a signal.
-- A store that does not answer has no other owner. The start waits for it, and then fails with its RAM intact.
+- Any failure of a warm start raises NotWarm, except for a signal and the failure of a whole node.
+- A store that does not answer has no other owner. The start waits for it, as for etcd and other nodes.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,23 +18,29 @@ from fs.storage.base import StoreError
 from mount.cli.calls import ask_worker
 from mount.cli.output import count_text, say_error
 from mount.launcher.job import ending
-from mount.launcher.job.claim import Predecessor, last_owner, patiently, place_of
+from mount.launcher.job.claim import Predecessor, last_owner, place_of
 from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import pauses
 from mount.launcher.job.offers import Ram, RamOffer, StartPlan
 from mount.launcher.job.processes import JobError, pause_start
+from mount.launcher.job.start_waits import NOTICE_S, WaitNotice, patiently
+from mount.protocol.errors import CommandError
 from mount.protocol.requests import CheckpointsRequest
 
 if TYPE_CHECKING:
     from mount.launcher.job.revival import Revival
 
-KEEPER_S = 120.0
 SIGNAL_S = 0.5  # Slurm signals the processes of a step one after the other
+KEEPER = "the check of the last save, which needs etcd, the store and all nodes"
 NO_RAM = "none of these nodes has the RAM of the last start"
 
 
 class NotWarm(Exception):
     """The RAM of the last start cannot be used. The text says why."""
+
+
+class NodeFailed(CkptfsError):
+    """A node of the step has failed or died, so a cold start would fail too."""
 
 
 @contextlib.contextmanager
@@ -43,7 +49,7 @@ def _or_cold(action: str) -> Iterator[None]:
         yield
     except Exception as error:  # the job can always start from the store
         is_signal = isinstance(error, JobError) and not isinstance(error, MountFailed)
-        if is_signal or isinstance(error, NotWarm):
+        if is_signal or isinstance(error, (NotWarm, NodeFailed)):
             raise
         pause_start(SIGNAL_S)
         raise NotWarm(f"{action} has failed ({error})") from error
@@ -83,7 +89,7 @@ class NodeStart:
             self._last = patiently(wait)
         else:
             with contextlib.suppress(StoreError):  # the mount reports it, or claims the store later
-                self._last = wait()
+                self._last = patiently(wait, self._mount.patience.read_timeout_s)
         if self._last.is_unfinished and len(offers) == 1:  # otherwise the meeting does it
             claim.remove_notes(self._last.id.partition("-")[0])
 
@@ -144,16 +150,32 @@ class NodeStart:
 
             surviving.discard(surviving.earlier_state(self._mount.run))
 
-    def recover(self) -> None:
-        """Waits until the keeper has handled lost nodes and torn saves. Raises NotWarm."""
+    def recover(self, look_at_others: Callable[[], None]) -> None:
+        """Waits until the keeper has handled lost nodes and torn saves. Raises NotWarm, NodeFailed.
+
+        *look_at_others*: raises if another node makes the wait useless.
+        """
+        run, notice = self._mount.run, WaitNotice(NOTICE_S / 2)
+
+        def look(whom: str) -> None:
+            if not run.is_live():
+                raise CkptfsError(f"the mount has ended; see {run.log}")
+            look_at_others()
+            notice.update(whom)
+
         with _or_cold("the recovery of the last save"):
-            self._revival.allow_election()
-            for pause_s in pauses(KEEPER_S):
-                answer = ask_worker(self._mount.run, CheckpointsRequest(b"", KEEPER_S))
-                if not (answer.is_offline or answer.is_keeper_silent):
-                    return
+            patiently(partial(self._revival.allow_election, look))
+            for pause_s in pauses():
+                try:
+                    answer = ask_worker(run, CheckpointsRequest(b""), lambda _: look(KEEPER))
+                    if not (answer.is_offline or answer.is_keeper_silent):
+                        return
+                except (CommandError, NodeFailed):
+                    raise
+                except CkptfsError:
+                    pass  # the worker is paused, or being replaced
+                look(KEEPER)
                 pause_start(pause_s)
-            raise CkptfsError(f"no answer within {KEEPER_S:.0f} s")
 
     def give_up(self) -> None:
         """Ends the mount of a failed warm start."""
@@ -190,7 +212,7 @@ class NodeStart:
         mount, before = self._mount, self._mount.earlier_settings()
         if before is None or before.cluster:
             self.prepare_cold(offers, "")
-        elif reason := mount.catch_up():
+        elif reason := patiently(mount.catch_up):
             self._give_up_ram(offers, reason)
         mount.mount_lone()
         if mount.is_warm:
@@ -199,12 +221,12 @@ class NodeStart:
     def _upload_lone(self) -> str:
         """Passes the files of a mount without a cluster on through the store. Returns why the start is cold."""
         mount = self._mount
-        if reason := mount.catch_up():
+        if reason := patiently(mount.catch_up):
             return reason
         try:
             with _or_cold("the upload of the last start's files"):
                 mount.mount_lone("--listen", "", "--replicas", "1")
-                if left := ending.upload_rest(mount.run, mount.settings.umount_drain_s):
+                if left := ending.upload_rest(mount.run, mount.patience.umount_drain_s):
                     raise CkptfsError(f"{count_text(len(left), 'change', 'is')} left")
         except NotWarm as error:
             return str(error)

@@ -25,8 +25,8 @@ from fs.storage.base import (
     HIDDEN,
     ListedObject,
     ObjectInfo,
+    ObjectMissing,
     ObjectStore,
-    StoreError,
     StoreRefused,
     as_directory,
 )
@@ -115,13 +115,11 @@ def conflict_name(key: str) -> bytes:
 
 
 def with_retries(compare: Callable[[], T]) -> T:
-    """Repeats a comparison after temporary failures of the store."""
+    """Repeats a comparison if an object disappears during it."""
     for _ in range(RETRIES):
         try:
             return compare()
-        except StoreRefused:
-            raise
-        except StoreError:
+        except ObjectMissing:
             time.sleep(RETRY_S)
     return compare()
 

@@ -10,25 +10,29 @@ Invariants:
 - No command starts before all nodes have mounted.
 - A failed warm start becomes a cold one only if all nodes agree, and can mount at all. So a step that is dying, or has
   a broken node, leaves the RAM to the next.
+- No wait has a time limit. It ends if a node has failed or is proved dead.
 - A node gives up its RAM only when the store has a later owner.
 """
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import socket
 import time
 from collections.abc import Callable
 
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_worker
 from mount.launcher.job.job_mount import JobMount, MountFailed
-from mount.launcher.job.meeting import Meeting, Stage, WaitNotice, listed, pauses
-from mount.launcher.job.node_start import NodeStart, NotWarm
+from mount.launcher.job.meeting import Meeting, Stage, listed, pauses
+from mount.launcher.job.node_start import NodeFailed, NodeStart, NotWarm
 from mount.launcher.job.offers import Ram, RamOffer, StartPlan, plan_start
-from mount.launcher.job.processes import pause_start
+from mount.launcher.job.start_waits import WaitNotice
+from mount.protocol.requests import NodesRequest
 
-START_S = 3600.0  # the first node may have to import a large bucket
 SLOW_MOUNT_S = 30.0
+DEATHS_S = 5.0  # between two looks for dead nodes
 POLL_S, POLL_PER_NODE_S = 0.05, 0.002  # until a mount counts as slow
 
 
@@ -42,7 +46,7 @@ def start_alone(mount: JobMount) -> None:
     if plan.survivors:
         try:
             start.found_warm(plan, offers)
-            start.recover()
+            start.recover(lambda: None)
             start.drop_earlier_database()
             start.announce(plan, offers)
             return
@@ -68,7 +72,9 @@ class TeamStart:
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
         self._meeting = meeting
         self._mount = mount
+        self._founder = ""
         self._notice = WaitNotice(SLOW_MOUNT_S)
+        self._deaths_s = time.monotonic() + DEATHS_S
 
     def run(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
@@ -79,6 +85,7 @@ class TeamStart:
         offers = self._offers()
         plan = plan_start(offers, meeting.first)
         meeting.rename(plan.names)
+        self._founder = plan.founder
         if is_founder := meeting.node == plan.founder:
             start.await_store(offers)
         why_cold = self._try_warm(start, plan, offers) if plan.survivors else plan.why_cold
@@ -113,7 +120,7 @@ class TeamStart:
                 meeting.post("invitation", "warm", " ".join(start.found_warm(plan, offers)))
                 others = meeting.nodes - {node}
                 self._await(lambda: others & plan.survivors - meeting.posted("back"), is_warm=True)
-                start.recover()  # the mounts of new nodes wait for that
+                start.recover(self._look_at_others)  # the mounts of new nodes wait for that
                 self._await(lambda: others - meeting.posted("back"), is_warm=True)
                 meeting.post("warm", node)
             else:
@@ -126,7 +133,7 @@ class TeamStart:
             if isinstance(error.__cause__, MountFailed):
                 self._mount.require_mountable(in_cluster=True)
             meeting.post("cold", node, str(error))
-            self._await(lambda: meeting.nodes - meeting.posted("cold"))
+            self._await(lambda: meeting.nodes - meeting.posted("cold"), needs_mount=False)
             start.give_up()
             return str(error)
 
@@ -142,21 +149,52 @@ class TeamStart:
         address, _, token = text.partition(" ")
         return address, token
 
-    def _await(self, find_missing: Callable[[], set[str]], *, is_warm: bool = False) -> None:
+    def _await(
+        self,
+        find_missing: Callable[[], set[str]],
+        *,
+        is_warm: bool = False,
+        needs_mount: bool = True,
+    ) -> None:
         """Waits until no node is missing. Raises CkptfsError; if *is_warm*, also NotWarm."""
-        meeting, late = self._meeting, ""
+        meeting, mount = self._meeting, self._mount
         slow_s = time.monotonic() + SLOW_MOUNT_S
         short_s = POLL_S + POLL_PER_NODE_S * len(meeting.nodes)
-        for pause_s in pauses(START_S):
+        for pause_s in pauses():
             if not (missing := find_missing()):
                 return
-            unmounted = meeting.at(Stage.FAILED) - meeting.at(Stage.MOUNTED)
-            if failed := unmounted or meeting.at(Stage.LEFT):
-                raise CkptfsError(f"node {min(failed)} could not start; see its message")
-            if is_warm and (cold := meeting.posted("cold")):
-                raise NotWarm(meeting.read("cold", min(cold)) or f"node {min(cold)} has failed")
-            late = listed("node", sorted(missing))
-            self._notice.update(f"{late} to mount")
-            pause_start(min(pause_s, short_s) if time.monotonic() < slow_s else pause_s)
-            meeting.refresh()
-        raise CkptfsError(f"waited {START_S:.0f} s for {late} to mount; see the output there")
+            self._require_no_failure(is_warm=is_warm)
+            if needs_mount and mount.is_mounted:
+                self._require_no_death(is_warm=is_warm)
+            seconds = min(pause_s, short_s) if time.monotonic() < slow_s else pause_s
+            meeting.pause(self._notice, f"{listed('node', sorted(missing))} to mount", seconds)
+
+    def _look_at_others(self) -> None:
+        self._meeting.refresh()
+        self._require_no_failure(is_warm=True)
+        self._require_no_death(is_warm=True)
+
+    def _require_no_failure(self, *, is_warm: bool) -> None:
+        meeting = self._meeting
+        unmounted = meeting.at(Stage.FAILED) - meeting.at(Stage.MOUNTED)
+        if failed := unmounted or meeting.at(Stage.LEFT):
+            raise NodeFailed(f"node {min(failed)} could not start; see its message")
+        if is_warm and (cold := meeting.posted("cold")):
+            raise NotWarm(meeting.read("cold", min(cold)) or f"node {min(cold)} has failed")
+
+    def _require_no_death(self, *, is_warm: bool) -> None:
+        """A killed node leaves no note. Once it has mounted, its port shows its death."""
+        meeting, run = self._meeting, self._mount.run
+        if time.monotonic() < self._deaths_s:
+            return
+        if not run.is_live():
+            raise NodeFailed(f"the mount has ended early; see {run.log}")
+        lost: set[str] = set()
+        with contextlib.suppress(CkptfsError):
+            status = ask_worker(run, NodesRequest(), patience_s=DEATHS_S / 2).status
+            lost = meeting.nodes.intersection(status.get("lost_nodes", ()))
+        if is_warm:  # until a node is back, its name stands for its mount in the last start
+            lost &= meeting.posted("back") | {self._founder}
+        self._deaths_s = time.monotonic() + DEATHS_S
+        if lost:
+            raise NodeFailed(f"node {min(lost)} has died during the start; start the job again")

@@ -14,7 +14,6 @@ import pytest
 import trio
 import trio.testing
 
-from fs.errors import CkptfsError
 from fs.storage.base import OWNER_KEY
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import Owner, Ownership, release_ended
@@ -131,15 +130,14 @@ def test_node_says_for_whom_it_waits(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(meeting, "ALONE_S", -1)
     board, step = board_of(tmp_path), step_of(1, 4, may_be_alone=True)
     board.write(f"hello.{step.key}.2.0.other")
-    with pytest.raises(CkptfsError, match="ranks 0, 3 of 4 nodes"):
-        meeting.gather(step, [board])
+    meeting.gather(step, [board])
     assert capsys.readouterr().err.count("waiting for ranks 0, 3 of 4 nodes") == 1
     assert meeting.gather(step, [board]) is None
     assert not capsys.readouterr().err
     assert meeting.gather(step, [board], may_be_late=True) is None
     assert "--nodes 1" in capsys.readouterr().err
-    with pytest.raises(CkptfsError, match="ranks 0, 2, 3"):
-        meeting.gather(step_of(1, 4), [board])
+    meeting.gather(step_of(1, 4), [board])
+    assert "ranks 0, 2, 3" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("fault", ["mode", "link", pytest.param("owner", marks=pytest.mark.mount)])
