@@ -14,14 +14,15 @@ from mount import VERSION
 from tests.support.harness import REPO_ROOT, session_base
 
 PACKAGES = ("fs", "mount", "replicator")
-PREVIOUS = "45acb91"
+RELEASE_0_5, PREVIOUS = "45acb91", "f8ffdca"
 # None: this checkout
 VERSIONS = {
     "ffa58dc": "0.1.0",
     "7e34fd0": "0.2.0",
     "b944206": "0.3.0",
     "7d7467c": "0.4.0",
-    PREVIOUS: "0.5.0",
+    RELEASE_0_5: "0.5.0",
+    PREVIOUS: "0.6.0",
     None: VERSION,
 }
 NO_HISTORY = "needs the git history"  # the only reason to skip a test in CI

@@ -22,13 +22,15 @@ from tests.upgrade.site import RECORDINGS, Site
 
 @contextlib.contextmanager
 def failing_uploads(
-    site: Site, operations: tuple[str, ...] = ("put_object", "copy_object", "delete_object")
+    site: Site,
+    operations: tuple[str, ...] = ("put_object", "copy_object", "delete_object"),
+    part_of_key: str = "",
 ):
     with FaultProxy(site.rgw.port) as proxy:
         proxy.inject(
             s3_faults.slow_down(),
             operation=operations,
-            when=lambda request: not request.key.endswith("/owner"),
+            when=lambda request: part_of_key in request.key and not request.key.endswith("/owner"),
             times=None,
         )
         site.endpoint = proxy.url
@@ -114,7 +116,7 @@ def job(site: Site) -> None:
     script = (
         f"import pathlib, sys, {train.__module__} as files; files.train(pathlib.Path(sys.argv[1]))"
     )
-    with failing_uploads(site, ("complete_multipart_upload",)):
+    with failing_uploads(site, ("complete_multipart_upload",), "export/"):
         a, b = (site.mount(name, "cluster", "s3") for name in "ab")
         subprocess.run([sys.executable, "-c", script, b.path], check=True)
         b.run("wait")

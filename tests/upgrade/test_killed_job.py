@@ -16,7 +16,7 @@ from tests.support.slow_directory import MIB, SlowDirectory
 from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
 from tests.support.walking import paths_below
-from tests.upgrade.installing import install
+from tests.upgrade.installing import RELEASE_0_5, install
 
 pytestmark = [pytest.mark.mount, pytest.mark.services, pytest.mark.usefixtures("_nothing_left")]
 
@@ -108,12 +108,13 @@ class Run:
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch, previous):
+def run(tmp_path, monkeypatch, previous, request):
+    commit = getattr(request, "param", previous)
     with (
         contextlib.closing(SlowDirectory(tmp_path / "slow", os.getuid())) as store,
         contextlib.closing(JobSite(tmp_path)) as site,
     ):
-        yield Run(site, store, install(tmp_path / "release", previous), monkeypatch)
+        yield Run(site, store, install(tmp_path / "release", commit), monkeypatch)
 
 
 @pytest.mark.parametrize(("save", "before", "after"), mostly_long(CASES, CASES[0]))
@@ -127,6 +128,7 @@ def test_job_killed_during_an_upload_resumes(run, save, before, after):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("run", [RELEASE_0_5], indirect=True)
 def test_save_that_the_release_has_half_replaced_returns(run):
     run.store_first_save("in_place", "a", earlier="in_place 0; sleep 5")
     run.await_manifest()
@@ -135,6 +137,7 @@ def test_save_that_the_release_has_half_replaced_returns(run):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("run", [RELEASE_0_5], indirect=True)
 def test_first_save_that_the_release_has_half_replaced_returns(run, request):
     run.store_first_save("in_place", "a")
     run.kill_in_second_upload(run.is_mixed)

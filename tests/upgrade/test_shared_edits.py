@@ -1,4 +1,4 @@
-"""Nodes of the previous release and of this one write slices of one file."""
+"""Nodes of release 0.5.0 and of this one write slices of one file."""
 
 import contextlib
 import os
@@ -8,7 +8,7 @@ from subprocess import PIPE, Popen
 import pytest
 
 from tests.cluster.namespace.test_shared_files import aside
-from tests.upgrade.installing import PREVIOUS, has_history
+from tests.upgrade.installing import RELEASE_0_5, has_history
 from tests.upgrade.test_mixed_cluster import Cluster
 
 pytestmark = [
@@ -19,7 +19,7 @@ pytestmark = [
 
 def test_slices_are_merged_across_releases(site):
     cluster = Cluster(site)
-    cluster.start("a", PREVIOUS)
+    cluster.start("a", RELEASE_0_5)
     cluster.start("b")
     for order in ("ab", "ba"):
         paths = [cluster[name].path / order for name in order]
@@ -29,7 +29,7 @@ def test_slices_are_merged_across_releases(site):
                 os.pwrite(stack.enter_context(open(path, "r+b")).fileno(), b"%d" % rank, rank)
         assert [path.read_bytes() for path in paths] == [b"01"] * 2
 
-    # The previous release records no ranges. A child has the descriptor: each exec here would flush it.
+    # That release records no ranges. A child has the descriptor: each exec here would flush it.
     new, old = paths
     job = "import sys; f = open(sys.argv[1], 'r+b', 0); f.write(b'a'); print(flush=True); input(); f.close()"
     with Popen([sys.executable, "-c", job, old], stdin=PIPE, stdout=PIPE, stderr=PIPE) as early:
