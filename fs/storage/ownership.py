@@ -5,6 +5,9 @@ Invariants:
 - Only the owner changes objects. It reads the record every `RENEW_S` and stops writing when the record names another.
   A job can lose the store at any time, to its next start. So it changes nothing `FENCE_S` after its last read.
 - A new mount may take the store if its owner has unmounted, has ended, or has not renewed the record for `EXPIRED_S`.
+- Silence does not prove that a job has ended. So a job that loses its claim by silence stays in the record as a
+  *sharer*. If it returns, it takes the claim back, and a successor that still runs becomes a sharer too. Both then
+  write, and keep each other's files (fs.upload.proof). A new mount without a job, and --take-over, end all shares.
 - The record is replaced only if it is still the one that was read, so one of two simultaneous claims fails.
 - A new claim fails if a prefix above or below has a live owner. If the store is too large to search, each directory is
   checked before the first change in it.
@@ -49,6 +52,8 @@ VALID_S = 90.0  # no other mount takes the store for this long after a renewal
 EXPIRED_S = 120.0  # longer than VALID_S, because the clocks of two machines differ
 RELEASE_TIMEOUT_S = 2.0
 FENCE_S = 1.0
+MAX_SHARERS = 16
+RETURN_S = 86_400.0  # the unfinished files of a silent job stay for this long
 MAX_CHECKED_PREFIXES = 1 << 16
 _KEY_AT = {
     "put": 0,
@@ -77,7 +82,10 @@ def _booted_ns() -> int:
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster."""
+    """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster.
+
+    *sharers*: the IDs of the jobs that may write without the claim, the oldest first, and since when (ns).
+    """
 
     id: str
     name: str
@@ -85,6 +93,7 @@ class Owner(msgspec.Struct, frozen=True):
     renewed_ns: int = 0
     released: bool = False
     format: int = STORE_FORMAT
+    sharers: dict[str, int] = {}
 
     @classmethod
     def of_mount(cls, arena_id: str, run_dir: str, supervisor_pid: int) -> Owner:
@@ -94,16 +103,28 @@ class Owner(msgspec.Struct, frozen=True):
 
     def may_be_replaced_by(self, other: Owner) -> bool:
         """Returns whether *other* may take the store."""
-        if self.released or self.id == other.id:
+        if self.id == other.id or self.has_ended_for(other):
             return True
-        if self.process is not None and other.process is not None:
-            if self.process.is_visible_from(other.process):
-                return not self.process.is_running()
-            # The container or the machine was restarted, unless two machines have the same host name.
-            is_same_boot = self.process.boot_id == other.process.boot_id
-            if self.name == other.name and (is_same_boot or self.renewed_ns < _booted_ns()):
-                return True
-        return not self.is_recent()
+        is_visible = self.process and other.process and self.process.is_visible_from(other.process)
+        return not (is_visible or self.is_recent())
+
+    def has_ended_for(self, other: Owner) -> bool:
+        """Returns whether *other* has proof that this owner has ended."""
+        if self.released or self.process is None or other.process is None:
+            return self.released
+        if self.process.is_visible_from(other.process):
+            return not self.process.is_running()
+        # The container or the machine was restarted, unless two machines have the same host name.
+        is_same_boot = self.process.boot_id == other.process.boot_id
+        return self.name == other.name and (is_same_boot or self.renewed_ns < _booted_ns())
+
+    def with_sharer(self, owner_id: str) -> Owner:
+        sharers = self.sharers | {owner_id: time.time_ns()}
+        return msgspec.structs.replace(self, sharers=dict(list(sharers.items())[-MAX_SHARERS:]))
+
+    def without_sharer(self, owner_id: str) -> Owner:
+        sharers = {one: since_ns for one, since_ns in self.sharers.items() if one != owner_id}
+        return msgspec.structs.replace(self, sharers=sharers)
 
     def age_s(self) -> float:
         return max(0, time.time_ns() - self.renewed_ns) / 1e9
@@ -143,10 +164,13 @@ def _decode(data: bytes) -> Owner | None:
         return None
 
 
-def release_ended(store: ObjectStore, owner_id: str, new_id: str = "") -> bool:
+def release_ended(
+    store: ObjectStore, owner_id: str, new_id: str = "", *, may_return: bool = False
+) -> bool:
     """Releases the claim of an owner whose mounts have all ended. Returns False if the store has another one.
 
-    *new_id*: takes its place as the last owner. Raises StoreError, Owned.
+    *new_id*: takes its place as the last owner. *may_return*: there is no proof of its end.
+    Raises StoreError, Owned.
     """
     data, info = store.read(OWNER_KEY, OWNER_BYTES)
     require_known_format(store, data)
@@ -154,6 +178,10 @@ def release_ended(store: ObjectStore, owner_id: str, new_id: str = "") -> bool:
     if owner is None or owner.id != owner_id:
         return False
     record = msgspec.structs.replace(owner, id=new_id or owner_id, released=True)
+    if not may_return:
+        record = record.without_sharer(owner_id)
+    elif not owner.released:
+        record = record.with_sharer(owner_id)
     if record != owner:
         store.put(OWNER_KEY, msgspec.json.encode(record), {}, info.etag)
     return True
@@ -164,7 +192,7 @@ class Ownership:
 
     - *knows*: the arena was the last owner, and has recorded the contents of the store.
     - *takes_over*: replace any other owner.
-    - *is_job*: the claim can end before it expires.
+    - *is_job*: the claim can end before it expires, and can be shared.
     """
 
     def __init__(
@@ -184,7 +212,8 @@ class Ownership:
         self._read_s = float("-inf")
         self._is_owner = False
         self._valid_until_s = float("-inf")
-        self._refusal = self._replaced = ""
+        self._refusal = self._replaced = self._rival = ""
+        self._sharers: dict[str, int] = {}  # as of the last renewal
         self._failure: StoreError | None = None
         self._has_searched_all = False
         # a release waits for a renewal, and a second release for the first: the process exits after it
@@ -195,7 +224,7 @@ class Ownership:
         """Becomes the owner, or renews the claim. Blocks.
 
         Raises StoreError if the store does not answer, and Owned if another mount has it. An owner that was replaced
-        never claims the store again.
+        never claims the store again, unless it is a sharer.
         """
         if self._replaced:
             raise Owned(self._replaced)
@@ -206,17 +235,18 @@ class Ownership:
             or not found.is_recent()
             or (found.id, found.process) != (self._me.id, self._me.process)
         )
+        is_new = is_new and not (self._is_owner and found and self._is_junior_to(found))
         if is_new:
             self._require_no_nesting()
         try:
-            self._write(etag, released=False)
+            self._renew(found, etag)
         except StoreError:
             # Ceph answers the loser of a race with 500 or 412. The winner may be a node of this cluster.
             winner, new_etag = self._read()
             self._require_claimable(winner)
             if new_etag == etag:
                 raise
-            self._write(new_etag, released=False)
+            self._renew(winner, new_etag)
         if is_new:
             try:
                 self._require_no_nesting()  # another mount may have started at the same time
@@ -225,9 +255,53 @@ class Ownership:
                 raise
         self._is_owner, self._refusal = True, ""
 
+    def _renew(self, found: Owner | None, etag: str) -> None:
+        began_s, record = time.monotonic(), self._next_record(found)
+        if record != found:
+            self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
+        self._valid_until_s, self._sharers = began_s + VALID_S, record.sharers
+
+    def _next_record(self, found: Owner | None) -> Owner:
+        """Returns the record that follows a claimable one."""
+        me = msgspec.structs.replace(self._me, renewed_ns=time.time_ns())
+        if found is None or not self._is_job:
+            return me
+        mine = msgspec.structs.replace(me, sharers=found.sharers)
+        if found.id == me.id:
+            return mine
+        if self._takes_over and not self._may_share(found):
+            return me
+        if self._may_share(found) and me.id not in found.sharers:
+            return found.with_sharer(found.id).with_sharer(me.id)
+        if self._is_junior_to(found):
+            return found  # the older of two running jobs has the claim
+        return mine if found.has_ended_for(me) else mine.with_sharer(found.id)
+
+    def _is_junior_to(self, found: Owner) -> bool:
+        order = [one for one in found.sharers if one in (found.id, self._me.id)]
+        return order == [found.id, self._me.id] and not found.may_be_replaced_by(self._me)
+
+    def _may_share(self, found: Owner) -> bool:
+        """Returns whether this job may write although the record names another."""
+        if not self._is_job:
+            return False
+        if self._me.id in found.sharers:
+            return True
+        if self._is_owner:
+            # A directory checks the old record before the rename, and the silent job was paused between the two.
+            return found.id in self._sharers and found.id not in found.sharers
+        # The launcher has just found that job silent, and it has returned before this mount.
+        is_new = not (self._was_last_owner or self._takes_over)
+        return is_new and found.id in found.sharers and not found.may_be_replaced_by(self._me)
+
     def _require_claimable(self, found: Owner | None) -> None:
         store = self._store.describe()
         if found is not None and found.id != self._me.id:
+            if self._may_share(found):
+                if not self._rival:
+                    self._rival = found.name
+                    log.warning("%s", self._sharing_text())
+                return
             if self._is_owner:
                 self._replaced = (
                     f"{store} was taken over by {found.name}: unmount one of the two, then remount the other with "
@@ -283,13 +357,10 @@ class Ownership:
         self._valid_until_s = float("-inf")
         found, etag = self._read()
         if found is not None and found.id == self._me.id:
-            self._write(etag, released=True)
-
-    def _write(self, etag: str, *, released: bool) -> None:
-        began_s = time.monotonic()
-        record = msgspec.structs.replace(self._me, renewed_ns=time.time_ns(), released=released)
-        self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
-        self._valid_until_s = float("-inf") if released else began_s + VALID_S
+            found = msgspec.structs.replace(self._next_record(found), released=True)
+        elif found is None or self._me.id not in found.sharers:
+            return
+        self._store.put(OWNER_KEY, msgspec.json.encode(found.without_sharer(self._me.id)), {}, etag)
 
     async def run(self, is_active: Callable[[], bool] = lambda: True) -> None:
         """Renews the claim until cancelled. *is_active*: whether this node renews the claim of its cluster."""
@@ -350,10 +421,34 @@ class Ownership:
         """Raises StoreError if the next start of a job has taken the store. Blocks."""
         if self._is_job and (now_s := time.monotonic()) - self._read_s > FENCE_S:
             try:
-                self._require_claimable(self._read()[0])
+                self._require_claimable(found := self._read()[0])
             except Owned as error:
                 raise StoreRefused(str(error)) from None
+            # the other job must be able to see that this one is back, which the next renewal shows
+            if found and found.id != self._me.id and not self._is_junior_to(found):
+                raise StoreError(
+                    f"{self._store.describe()}: taking the claim back from {found.name}"
+                )
             self._read_s = now_s
+
+    def is_shared(self) -> bool:
+        """Returns whether another job may have written to the store beside this one. Blocks. Raises StoreError."""
+        if self._rival or not self._is_job:
+            return bool(self._rival)
+        try:
+            self._require_claimable(found := self._read()[0])
+        except Owned as error:
+            raise StoreRefused(str(error)) from None
+        return bool(self._rival) or (found is not None and self._me.id in found.sharers)
+
+    def expects_return(self) -> bool:
+        """Returns whether a job that has lately been silent may still need its unfinished files in the store."""
+        since_ns = (at_ns for one, at_ns in self._sharers.items() if one != self._me.id)
+        return time.time_ns() - max(since_ns, default=0) < RETURN_S * 1e9
+
+    def has_company(self) -> bool:
+        """Returns whether another job may be uploading now, as of the last renewal."""
+        return self._me.id in self._sharers and len(self._sharers) > 1
 
     def require_not_nested(self, key: str) -> None:
         """Raises StoreRefused if a key is in the store of another live mount. Blocks."""
@@ -371,7 +466,15 @@ class Ownership:
 
     def warnings(self) -> list[str]:
         """Returns the warnings for `ckptfs status`."""
-        return [f"uploads stopped: {self._refusal}"] if self._refusal else []
+        if self._refusal:
+            return [f"uploads stopped: {self._refusal}"]
+        return [self._sharing_text()] if self._rival else []
+
+    def _sharing_text(self) -> str:
+        return (
+            f"two jobs have used {self._store.describe()}, because one was paused when the other started; the other "
+            f"is {self._rival}; both upload their files: if both save one name, look for .NAME.conflict-*"
+        )
 
 
 class OwnedStore:
@@ -394,3 +497,13 @@ class OwnedStore:
             return found(*args, **kwargs)
 
         return guarded
+
+
+def is_shared(store: object) -> bool:
+    """Like `Ownership.is_shared`, for any store."""
+    return isinstance(store, OwnedStore) and store.ownership.is_shared()
+
+
+def has_company(store: object) -> bool:
+    """Like `Ownership.has_company`, for any store."""
+    return isinstance(store, OwnedStore) and store.ownership.has_company()

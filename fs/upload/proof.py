@@ -7,20 +7,25 @@ Invariants:
 - A new symlink replaces any symlink. Otherwise `latest` would keep naming a checkpoint that the job deletes.
 - In a directory that the mount covers, new contents replace any file, as without ckptfs. A file that is not ours to
   replace is kept beside them.
+- If two jobs share the store (fs.storage.ownership), the later save of a name has it, as without ckptfs. The earlier
+  one is kept beside it, unless the later job knew it.
 - A version never replaces the object that has replaced it.
 """
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import logging
 import stat
 from collections.abc import Callable
 from typing import NamedTuple
 
-from fs.metadata.object_table import ObjectTable, StoredObject
+from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.storage.base import (
     ABSENT,
     KeyTaken,
+    ObjectChanged,
     ObjectInfo,
     ObjectMissing,
     ObjectProtected,
@@ -31,8 +36,18 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import is_plain
-from fs.storage.object_metadata import is_symlink, parse_metadata
-from fs.upload.collisions import NOT_DELETED, OF_COLLEAGUE, OVERWRITTEN, PROTECTED, Collision
+from fs.storage.directory.outside_changes import NAME_BYTES
+from fs.storage.directory.tree import last_name, parent_of
+from fs.storage.object_metadata import is_symlink, key_part, parse_metadata
+from fs.storage.ownership import is_shared
+from fs.upload.collisions import (
+    NOT_DELETED,
+    OF_COLLEAGUE,
+    OF_TWO_JOBS,
+    OVERWRITTEN,
+    PROTECTED,
+    Collision,
+)
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -77,6 +92,8 @@ class GuardedChange:
         self.collisions: list[Collision] = []
         self._key = key
         self._old = old
+        self._saved_ns = 0 if wanted is None else wanted.mtime_ns
+        self._later: ObjectInfo | None = None  # the copy of another job's later save
         self._expect: str | None = ABSENT if old is None else old.etag
         self._deletes = wanted is None
         self._is_link = wanted is not None and stat.S_ISLNK(wanted.mode)
@@ -100,6 +117,31 @@ class GuardedChange:
             return True
         return any(known.matches(info) for known in self._known)
 
+    def _is_of_other_job(self, store: ObjectStore, info: ObjectInfo) -> bool:
+        is_saved = self._is_saved or (self._is_new and self._is_link)
+        if not is_saved or any(known.matches(info) for known in self._known):
+            return False
+        return (is_from_ckptfs(info) or is_symlink(info.meta)) and is_shared(store)
+
+    def _keep_other(self, store: ObjectStore, info: ObjectInfo) -> None:
+        kept = _copy_beside(store, info)
+        if UNKNOWN_MTIME_NS != self._saved_ns < _saved_ns(info):
+            self._later = (
+                kept  # `latest` of step 3 has waited in RAM, and the other job is at step 9
+            )
+        else:
+            self._report(OF_TWO_JOBS, kept.key.rpartition("/")[2])
+
+    def _yield_name(self, store: ObjectStore, later: ObjectInfo) -> None:
+        """Gives the name back to the later save. A request can store its contents only under their own key."""
+        own = store.head(self._key)
+        kept = _copy_beside(store, own)
+        store.copy(later.key, self._key, later.meta, later.etag, own.etag)
+        self._later = None
+        self._report(OF_TWO_JOBS, kept.key.rpartition("/")[2])
+        with contextlib.suppress(StoreError):  # it is only a second name
+            store.delete(later.key, later.etag)
+
     def _report(self, outcome: str, kept: str = "") -> None:
         self.collisions.append(Collision(self._key, outcome, kept))
         log.warning("%s", self.collisions[-1].text())
@@ -118,7 +160,10 @@ class GuardedChange:
             directory.note_mode(self._key, self._old.mode)
         for _ in range(ATTEMPTS):
             try:
-                return request(self._expect)
+                etag = request(self._expect)
+                if self._later is not None:
+                    self._yield_name(store, self._later)
+                return etag
             except KeyTaken:
                 info = head_or_none(store, self._key)
             except ObjectProtected:
@@ -128,6 +173,9 @@ class GuardedChange:
                 info = unless_touched(store, self._old, info)
             if info is None:
                 self._expect = ABSENT
+            elif self._is_of_other_job(store, info):
+                self._keep_other(store, info)
+                self._expect = info.etag
             elif self._is_ours(info):
                 self._expect = info.etag or None  # some services have no ETags for directories
             elif self._deletes:
@@ -142,6 +190,21 @@ class GuardedChange:
                     "rename or delete either the file or the object"
                 )
         raise StoreError(f"{url} keeps changing")
+
+
+def _saved_ns(info: ObjectInfo) -> int:
+    return parse_metadata(info.meta, info.size).mtime_ns or info.modified_ns
+
+
+def _copy_beside(store: ObjectStore, info: ObjectInfo) -> ObjectInfo:
+    """Copies an object to a hidden name in its directory, which is the same at each attempt."""
+    tag = hashlib.sha256(info.etag.encode()).hexdigest()[:16]
+    name = b".%s.conflict-%s" % (last_name(info.key)[:NAME_BYTES], tag.encode())
+    key = parent_of(info.key) + key_part(name)
+    try:
+        return info._replace(key=key, etag=store.copy(info.key, key, info.meta, info.etag))
+    except (ObjectChanged, ObjectMissing) as error:
+        raise StoreError(f"{store.url(info.key)} keeps changing") from error
 
 
 def unless_touched(store: ObjectStore, record: StoredObject, info: ObjectInfo) -> ObjectInfo:

@@ -4,6 +4,7 @@ Invariants:
 - An intent goes when no round of this publisher works on it. A new owner has finished it before (fs.storage.intents).
 - The parts of earlier owners go before the first round of a new one. Only a directory shows whose they are.
 - Spare objects without a record go in a drain, unless the safe checkpoint of a run that still exists needs them.
+- While two jobs share the store, no intent and no spare object goes: it may be the other job's.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import trio
 from fs.storage.base import MANIFESTS, SPARE, ObjectStore, StoreError, StoreRefused, as_directory
 from fs.storage.intents import read_intents, remove_intent
 from fs.storage.manifests import Manifest, list_records, read_record
+from fs.storage.ownership import has_company
 from fs.storage.retry import Backoff
 from fs.threads import run_in_thread
 from fs.upload.context import TransferContext
@@ -50,6 +52,7 @@ class Remains:
             not self.has_intents
             or trio.current_time() < self._due_s
             or not self._transfer.may_commit()
+            or has_company(self._transfer.store)
         ):
             return
         store, self.has_intents = self._transfer.store, False
@@ -70,7 +73,9 @@ class Remains:
             page = await run_in_thread(
                 partial(store.list, SPARE, deep=True), abandon_on_cancel=True
             )
-            strays = [one for one in page.objects if not objects.get(one.key)]
+            strays = [
+                one for one in page.objects if not (objects.get(one.key) or has_company(store))
+            ]
             needed = await run_in_thread(_needed_spares, store, {one.key for one in strays})
             for key, _, etag, *_ in strays:
                 if not (key in needed or objects.get(key) or objects.is_unsure(key)):

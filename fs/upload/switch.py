@@ -28,6 +28,7 @@ from fs.storage.directory.tree import parent_of
 from fs.storage.intents import INTENTS, DirectoryMove, Intent, NameChange, remove_intent
 from fs.storage.manifests import spare_key, write_record
 from fs.storage.object_metadata import metadata_of
+from fs.storage.ownership import is_shared
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from fs.upload.context import SnapshotOutdated, TransferContext
@@ -234,6 +235,12 @@ class Switch:
         await for_each(links, put, 1)
         if await self._ino_of(directory, move.source) != ino:
             raise SnapshotOutdated("another program has moved a directory above it")
+        # Another job may have removed it during a pause. Later files then make it again, even with the same inode.
+        asking = partial(is_shared, self._transfer.store)
+        if await self._transfer.caller.attempt(move.key, "reading", asking):
+            for name in move.names:
+                if not await self._ino_of(directory, move.source + name):
+                    raise SnapshotOutdated("another job has removed a part of it")
         return ino
 
     async def _put_hidden(

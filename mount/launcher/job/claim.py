@@ -1,7 +1,9 @@
 """Spares a job the wait for a claim on its object store that nobody uses any more.
 
 Invariants:
-- A claim ends early only on proof (`has_ended`). A step with a node that answers keeps its store.
+- A claim ends for good only on proof (`has_ended`). A start that is only silent loses it too, or no job could follow a
+  dead node. But that start takes it back if it returns (fs.storage.ownership).
+- A job that has changed nothing leaves the store to a predecessor whose files wait in RAM on other nodes.
 - CLAIM_NOTE describes the start that owns the store. It stays until a job has finished and released the store.
 - A job releases its own claim only if its database has the ID, and all nodes have unmounted.
 """
@@ -30,6 +32,7 @@ from fs.storage.base import (
 from mount.cli.output import say_error, say_warnings
 from mount.launcher.job.boards import ERRORS, Board
 from mount.launcher.job.meeting import CLAIM_NOTE
+from mount.launcher.job.places import is_free
 from mount.launcher.job.processes import pause_start
 from mount.launcher.job.start_waits import LOOK_S, NOTICE_S, RETRY_S, Stopwatch, WaitNotice
 from mount.launcher.job.step import JobStep
@@ -54,13 +57,17 @@ class _Owner(msgspec.Struct):
 
 
 class _ClaimRecord(msgspec.Struct):
-    """*places* (see `place_of`) and *addresses*: of the nodes, by name ("" without a cluster). 0.5.0 has neither."""
+    """*places* (see `place_of`) and *addresses*: of the nodes, by name ("" without a cluster). 0.5.0 has neither.
+
+    *before*: the owner record and the note of the predecessor to which the store can go back.
+    """
 
     owner_id: str
     job: str
     restarts: int
     places: dict[str, str] = {}
     addresses: dict[str, str] = {}
+    before: tuple[bytes, str] | None = None
 
 
 class ClaimEvidence(NamedTuple):
@@ -188,7 +195,10 @@ class Predecessor(NamedTuple):
 
 
 class JobClaim:
-    """The claim of the mount *run* on a *store*, and its note on the *board* there. *covers*: under --over."""
+    """The claim of the mount *run* on a *store*, and its note on the *board* there. *covers*: under --over.
+
+    `is_unwritten`: the job has ended, and no node has changed a file.
+    """
 
     def __init__(
         self,
@@ -205,6 +215,8 @@ class JobClaim:
         self._run = run
         self._board = board
         self._silence = Silence()
+        self._before: tuple[bytes, str] | None = None
+        self.is_unwritten = False
 
     def _read(self, owner_id: str) -> _ClaimRecord | None:
         with contextlib.suppress(*_ERRORS):
@@ -228,6 +240,9 @@ class JobClaim:
                 if not owner.released:
                     nodes = known if owner.id == known_id else {}
                     refusal = self._release_if_ended(owner.id, record, places, nodes)
+                elif record and record.places and set(places).isdisjoint(record.places.values()):
+                    note = msgspec.json.encode(msgspec.structs.replace(record, before=None))
+                    self._before = bytes(self.store.read(OWNER_KEY, OWNER_BYTES)[0]), note.decode()
             except (ObjectMissing, msgspec.DecodeError, UnicodeError, RecursionError):
                 return Predecessor()
             if not refusal:
@@ -255,14 +270,36 @@ class JobClaim:
         self._silence.note(owner.renewed_ns / 1e9)
         # Release 0.5.0 renews less often.
         is_overdue = bool(record.places) and self._silence.is_overdue
-        is_over = (
-            (record.job == self._job and record.restarts < self._restarts)  # Slurm has ended it
-            or owner.may_be_replaced_by(Owner.of_mount("", str(self._run.path), os.getpid()))
-            or has_ended(self._gather(record, places, known)._replace(is_overdue=is_overdue))
-        )
-        if is_over and release_ended(self.store, owner_id):
-            return ""
-        return owner.refusal(self.store)
+        me = Owner.of_mount("", str(self._run.path), os.getpid())
+        is_requeued = record.job == self._job and record.restarts < self._restarts
+        is_over = is_proved = is_requeued or owner.has_ended_for(me)
+        if not is_proved:
+            evidence = self._gather(record, places, known)
+            is_proved = has_ended(evidence)
+            is_over = has_ended(
+                evidence._replace(is_overdue=is_overdue)
+            ) or owner.may_be_replaced_by(me)
+        if not (is_over and release_ended(self.store, owner_id, may_return=not is_proved)):
+            return owner.refusal(self.store)
+        if not (is_proved or evidence.ended):
+            say_error(
+                f"{self.store.describe()}: its last job has been silent for {owner.age_s():.0f} s, so this one starts; "
+                "if that job is only paused, both will upload their files"
+            )
+        return ""
+
+    def is_paused_at(self, places: frozenset[str]) -> bool:
+        """Returns whether a silent start that has mounted at some *places* provably still exists on all of them."""
+        here = place_of(self._run)
+        with contextlib.suppress(*_ERRORS):
+            record = self._read(_owner(self.store).id)
+            if record is None or not places.issubset(record.places.values()):
+                return False
+            if set(record.places.values()) == {here}:
+                return not is_free(self._run)
+            evidence = self._gather(record, (), {}, is_near=here in places)
+            return evidence.answering >= len(places) and not evidence.silent
+        return False
 
     def has_ended_at(self, places: frozenset[str], free: Collection[str]) -> bool:
         """Returns whether a start that has mounted at some *places* is over. *free*: places without a lock."""
@@ -276,7 +313,12 @@ class JobClaim:
         return False
 
     def _gather(
-        self, record: _ClaimRecord, places: Collection[str], known: Mapping[str, str]
+        self,
+        record: _ClaimRecord,
+        places: Collection[str],
+        known: Mapping[str, str],
+        *,
+        is_near: bool = False,
     ) -> ClaimEvidence:
         from concurrent.futures import ThreadPoolExecutor  # slow to import
 
@@ -288,7 +330,7 @@ class JobClaim:
             addresses, ended = dict(known), {name for name in known if not known[name]}
         is_own_job = record.job == self._job != ""
         # In another network, the same address is another machine.
-        is_near = bool(ended) or is_own_job
+        is_near = is_near or bool(ended) or is_own_job
         is_near = is_near or bool(_machines(places) & _machines(record.places.values()))
         here = _machines([place_of(self._run)])
 
@@ -315,13 +357,15 @@ class JobClaim:
             is_covering=self._covers and has_mounted,
         )
 
-    def succeed(self, last_id: str, new_id: str) -> bool:
+    def succeed(self, last_id: str, new_id: str, *, may_return: bool = False) -> bool:
         """Replaces the last owner, which has ended. Returns False if the store has another. Raises StoreError."""
         from fs.storage.ownership import release_ended  # slow to import
 
+        self._before = None  # this start uses RAM of an earlier one, or gives it up
         with contextlib.suppress(ObjectMissing):
             # the answer to an earlier attempt may have been lost
-            return release_ended(self.store, last_id, new_id) or last_owner(self.store) == new_id
+            is_done = release_ended(self.store, last_id, new_id, may_return=may_return)
+            return is_done or last_owner(self.store) == new_id
         return False
 
     def record(self, owner_id: str, places: dict[str, str], addresses: dict[str, str]) -> None:
@@ -332,7 +376,9 @@ class JobClaim:
             owner_id = owner_id or _owner(self.store).id
             if addresses and (before := self._read(owner_id)):
                 places, addresses = before.places | places, before.addresses | addresses
-            record = _ClaimRecord(owner_id, self._job, self._restarts, places, addresses)
+            record = _ClaimRecord(
+                owner_id, self._job, self._restarts, places, addresses, self._before
+            )
             self._board.write(CLAIM_NOTE, msgspec.json.encode(record).decode())
 
     def remove_notes(self, session: str) -> None:
@@ -342,10 +388,26 @@ class JobClaim:
                 if name.split(".")[1:2] == [session]:
                     self._board.remove(name)
 
+    def _give_back(self) -> bool:
+        """Makes the predecessor the last owner again if this job has changed nothing. Then its RAM still counts."""
+        if not self.is_unwritten:
+            return False
+        data, info = self.store.read(OWNER_KEY, OWNER_BYTES)
+        owner = msgspec.json.decode(data, type=_Owner)
+        if (record := self._read(owner.id)) is None or not owner.released:
+            return False
+        if owner.id != _owner_id(self._run):
+            return True  # another node of this job has done it
+        if record.before is None:
+            return False
+        self.store.put(OWNER_KEY, record.before[0], {}, info.etag)
+        self._board.write(CLAIM_NOTE, record.before[1])
+        return True
+
     def finish(self) -> None:
         """Call it before the RAM of a job is freed. Does nothing while other nodes have the claim."""
         with contextlib.suppress(*_ERRORS):
-            if (owner := _owner(self.store)).released:
+            if (owner := _owner(self.store)).released and not self._give_back():
                 if (self._run.path / OWNERS_FILE).exists():
                     # a node that has died earlier must not bring back files that the job has deleted since
                     self.succeed(_owner_id(self._run), f"{owner.id}-finished")

@@ -54,7 +54,7 @@ _AWAITED = {
 class OtherStarts:
     """Follows the starts in *notes* that matter to *me*. Create it before the nodes meet.
 
-    `earlier`: the IDs of those that had mounted by then.
+    `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist.
     """
 
     def __init__(self, notes: StartNotes, me: JobStart, claim: JobClaim) -> None:
@@ -62,6 +62,7 @@ class OtherStarts:
         self._me = me
         self._claim = claim
         self._silences: dict[str, Silence] = {}
+        self.paused: set[str] = set()
         self._knock_s = 0.0
         self.earlier: set[str] = set()
         with contextlib.suppress(OSError):
@@ -69,7 +70,10 @@ class OtherStarts:
 
     @property
     def alive(self) -> set[str]:
-        return {name for name, one in self._silences.items() if one.was_broken_within(2 * BEAT_S)}
+        beating = {
+            name for name, one in self._silences.items() if one.was_broken_within(2 * BEAT_S)
+        }
+        return beating | self.paused
 
     def _look(self) -> list[JobStart]:
         starts = []
@@ -90,6 +94,10 @@ class OtherStarts:
             return True
         silence = self._silences.setdefault(start.id, Silence())
         silence.note(sighting.touched_s)
+        self.paused.discard(start.id)
+        if silence.is_overdue and start.has_mounted and self._claim.is_paused_at(start.places):
+            self.paused.add(start.id)  # Slurm has suspended it, and given its node to this job
+            return False
         return silence.is_overdue
 
     def find(self, free: set[str]) -> list[JobStart]:
@@ -194,7 +202,8 @@ class JobEntry:
             turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
             action, cause = turn
             # train.py saves step_500, and submits its evaluation or its successor
-            if self._awaits_uploads(cause) and action is Action.BARE:
+            is_paused = cause is not None and cause.id in self._others.paused
+            if self._awaits_uploads(cause) and action is Action.BARE and not is_paused:
                 action = Action.WAIT
             was_shown, shown = shown, phase_for(action)
             self._presence.show(shown and replace(self._me, phase=shown))

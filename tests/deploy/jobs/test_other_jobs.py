@@ -111,25 +111,6 @@ def test_suspended_job_goes_on(site):
 
 
 @long
-@pytest.mark.timed
-def test_silent_job_loses_the_directory(site):
-    late = "await go; echo 1 > late.pt; ckptfs wait --timeout 5s . || true; echo done; await never"
-    (first,) = srun(site, 1, "a", late)
-    assert has_mount([first])
-    wait_until(lambda: "running" in start_notes(site), "the note")
-    first.signal_all(signal.SIGSTOP)  # a claim whose process exists never expires
-    second = srun(site, 2, "b", "await end")
-    assert has_mount(second)
-    first.signal_all(signal.SIGCONT)
-    site.flag("go")
-    first.until_printed("done\n")
-    first.kill_all()
-    site.flag("end")
-    second[0].succeeds()
-    assert not (site.store / "late.pt").exists()
-
-
-@long
 def test_job_stays_bare_while_one_of_its_steps_is(site):
     owner = srun(site, 1, "a", "await go")
     assert has_mount(owner)

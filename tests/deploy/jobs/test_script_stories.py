@@ -87,7 +87,6 @@ def test_first_task_prepares_with_a_run_of_its_own(site):
     assert has_exited
 
 
-@known("a job that has lost the directory does not get it back")
 @pytest.mark.timed
 def test_stalled_job_uploads_again_after_an_evaluation(site):
     script = "await go; echo 1 > late.pt; ckptfs wait --timeout 20s . || true; echo done; await no"
