@@ -75,6 +75,7 @@ async def do_nodes(node: Node, request: NodesRequest, job: Job) -> NodesAnswer:
     status = {"nodes": nodes, "warnings": copy_warnings(node), **cluster_status(node, cluster)}
     status["dead"] = await dead_members(cluster, node.core.tree.now_ns())
     status["lost_nodes"] = sorted(cluster.names.membership.lost)
+    status["silent_nodes"] = sorted(cluster.names.membership.silent_s())
     return NodesAnswer(status=status, unsaved=first_reports(node, unreplicated))
 
 

@@ -47,8 +47,8 @@ class NodeHealth:
         problem = "out of space" if state == "full" else "unreachable"
         return f"waits for etcd, which is {problem} and keeps the order of uploads"
 
-    def waits(self, *, is_reading: bool) -> list[str]:
-        """Says for what the calls of a job wait. *is_reading*: this node is downloading."""
+    def waits(self) -> list[str]:
+        """Says for what the calls of a job wait."""
         membership = self._membership
         if self._names.lacks_etcd and not self._names.metadata.is_offline:
             others = ", ".join(sorted(membership.members.keys() - {self._settings.node})[:3])
@@ -63,7 +63,7 @@ class NodeHealth:
             "cancel the job, and the other nodes store their copies"
             for name in sorted(silent_s)
         ]
-        if is_reading and not lines and not membership.expires:
+        if not lines and not membership.expires:
             failing = self._names.peers.failures().keys() & membership.members
             lines += (
                 f"node {name} does not answer this node, so transfers wait: check the network between them"

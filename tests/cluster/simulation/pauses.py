@@ -17,6 +17,7 @@ import tempfile
 import traceback
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import trio
 
@@ -25,10 +26,11 @@ from fs.storage.directory.store import DirectoryStore
 from mount.protocol.errors import CommandError
 from tests.cluster.simulation.test_flock import File, start_locks
 from tests.support.virtual.cluster import run
-from tests.support.virtual.network import ETCD, LINKS, PEERS, STORE
+from tests.support.virtual.network import ETCD, LINKS, PEERS, STORE, RemoteStore
 from tests.support.virtual.writer import Process
 
 HOUR_S = 3600.0
+EXACT_S = 30.0  # the rest of a pause passes in larger steps
 AFTERWARDS_S = 900.0  # a job that needs this much longer than its pause hangs
 ALONE = "store", "slow store", "link to the store", "worker"
 PARTS = *ALONE, "etcd", "slow etcd", "link to etcd", "link to peers", "slow peers", "link", "node"
@@ -187,7 +189,10 @@ async def hold_up(cluster, pause: Pause):
     if part == "store":
         network.store_hangs_until_s = trio.current_time() + pause.length_s
     cluster.etcd.is_up = part != "etcd"
-    await cluster.sleep(pause.length_s)
+    await cluster.sleep(min(pause.length_s, EXACT_S))
+    cluster.clock.is_coarse = True
+    await cluster.sleep(max(0, pause.length_s - EXACT_S))
+    cluster.clock.is_coarse = False
     cluster.trace("end of the pause")
     cluster.etcd.is_up = True
     network.delays_s = dict.fromkeys(LINKS, 0.0)
@@ -249,7 +254,9 @@ def check(script: Script, *, is_traced: bool = False, is_job: bool = True) -> No
             call_bare(bare, "write", name, data)
         shutil.copytree(bare, store)
         alone = {"cluster": ""} if script.nodes == 1 else {}
-        run(story, seed=script.seed, has_store=True, is_traced=is_traced, **alone)
+        is_covered = property(lambda store: script.seed % 2 == 0, lambda store, value: None)
+        with mock.patch.object(RemoteStore, "is_covered", is_covered, create=True):
+            run(story, seed=script.seed, has_store=True, is_traced=is_traced, **alone)
 
 
 def main(first: int, end: int = 0) -> int:

@@ -4,6 +4,7 @@ Invariants:
 - Time passes only while every task sleeps.
 - `sleep` and `sleep_until` are exact. Any other timer can fire late, as on a real machine: by no more than
   LATENESS times the time since the last `touch`, and MAX_SLACK_S. So the polling loops of an idle cluster cost little.
+- While `is_coarse`, all timers but very short sleeps fire as late as they may. So do the retries of a long outage.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ class VirtualClock(trio.abc.Clock):
         self._now_s = self._touched_s = 1000.0
         self._exact_s: list[float] = []
         self._stamp_ns = 0
+        self.is_coarse = False
 
     def start_clock(self) -> None:
         pass
@@ -49,10 +51,12 @@ class VirtualClock(trio.abc.Clock):
 
     def touch(self) -> None:
         """Notes an event to which nodes may react."""
-        self._touched_s = self._now_s
+        if not self.is_coarse:
+            self._touched_s = self._now_s
 
     async def sleep_until(self, at_s: float) -> None:
-        heapq.heappush(self._exact_s, at_s)
+        if not self.is_coarse or at_s < self._now_s + 0.1:
+            heapq.heappush(self._exact_s, at_s)
         await trio.sleep_until(at_s)
 
     async def sleep(self, length_s: float) -> None:
