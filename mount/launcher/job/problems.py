@@ -31,6 +31,12 @@ def problems_in(report: dict[str, Any], *, is_ending: bool = False) -> dict[str,
     if cluster := report.get("cluster"):
         is_degraded = cluster["degraded"] and not is_ending
         report["cluster"] = cluster | {"under_replicated_files": 0, "degraded": is_degraded}
+        if (
+            cluster["etcd"] == "unreachable" and not cluster["waiting"]
+        ):  # a warning says that calls wait
+            report["cluster"]["etcd"] = "reachable"
+    if not report.get("bootstrap", {}).get("has_quorum", True):
+        del report["bootstrap"]  # its remedy is for operators; a job recovers its quorum by itself
     general = dict(report)
     if durable := report.get("durable"):
         troubles = durable["troubles"]
