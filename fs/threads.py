@@ -6,6 +6,7 @@ but the worker never stops.
 
 from __future__ import annotations
 
+import functools
 import gc
 import logging
 import mmap
@@ -23,7 +24,9 @@ log = logging.getLogger("ckptfs.threads")
 SLICE_S = 0.004  # then other tasks run
 RETRY_S = 0.2
 LOG_EVERY_S = 60.0
+SPARE_THREADS = 8
 _logged_s = -LOG_EVERY_S
+_spare_limiters = trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]]("spare limiters")
 
 
 async def let_others_run() -> None:
@@ -102,7 +105,7 @@ async def run_in_thread(
     while True:
         try:
             await trio.to_thread.run_sync(  # noqa: TID251
-                call, abandon_on_cancel=abandon_on_cancel, limiter=limiter
+                call, abandon_on_cancel=abandon_on_cancel, limiter=limiter or _spare_for(function)
             )
         except RuntimeError as error:
             if "start new thread" not in str(error):
@@ -112,6 +115,18 @@ async def run_in_thread(
             return results.pop()
         _log_shortage()
         await trio.sleep(RETRY_S)
+
+
+def _spare_for(function: Callable[..., object]) -> trio.CapacityLimiter | None:
+    """Returns threads for this function alone, if the common ones are taken: they may all hang in the store."""
+    if trio.to_thread.current_default_thread_limiter().available_tokens:
+        return None
+    while isinstance(function, functools.partial):
+        function = function.func
+    limiters: dict[str, trio.CapacityLimiter] = _spare_limiters.get({})
+    _spare_limiters.set(limiters)
+    name = getattr(function, "__qualname__", "")
+    return limiters.setdefault(name, trio.CapacityLimiter(SPARE_THREADS))
 
 
 def untouched_buffer(size_bytes: int) -> memoryview:

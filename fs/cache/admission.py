@@ -16,8 +16,8 @@ Invariants:
   gets passthrough (fs.cache.steady_sizes); others can still move (fs.cache.spill). If the disk is full, a file that is
   being written there waits for RAM like the latest writer, and returns. Waiting for a move does not count as waiting.
 - With an overflow (fs.cache.overflow_spill), a file without an expected size gets no passthrough, so that it can move.
-- A writer waits for at most `full_wait_s`. Then deleted files that are pinned or held give up their memory, and
-  writers wait for up to FREEING_S until it is free.
+- A writer waits for `full_wait_s`, or longer (fs.cache.room_waits). Then deleted files that are pinned or held give up
+  their memory, and writers wait for up to FREEING_S until it is free.
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
 
@@ -265,7 +265,7 @@ class Admission:
         """Requests space and waits for it. Returns False if there is none before *deadline_s* (trio's clock)."""
         began_s = checked_s = trio.current_time()
         if (
-            began_s > deadline_s + RECHECK_S
+            began_s > self._evictor.waits.end_s(deadline_s) + RECHECK_S
         ):  # the caller got space before, but its write has failed
             return await self._return_to_ram(ino, size, 0)
         is_noted = False
@@ -283,7 +283,7 @@ class Admission:
                 if not is_noted and now_s > began_s + NOTICED_S:
                     is_noted = True
                     self._note_shortage("waited", size)
-                left_s, checked_s = deadline_s - now_s, now_s
+                left_s, checked_s = self._evictor.waits.end_s(deadline_s) - now_s, now_s
                 if left_s <= 0:
                     return await self._last_resort(ino, size)
                 if not await self._return_to_ram(ino, size, self._expected_write_bytes):

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 from collections.abc import Iterable
 from functools import partial
 
@@ -29,6 +30,7 @@ from fs.cache.replica_reader import (
 )
 from fs.errors import FsError
 from fs.storage.base import RangeReader
+from fs.storage.retry import REFUSED_S
 
 log = logging.getLogger("ckptfs.fetch")
 
@@ -188,6 +190,9 @@ class DownloadQueue:
                 self._start(file, block, may_run=True)
             await file.downloads[block].wait()
             _, failure = file.failed.get(block, (0.0, None))
+            if failure and deadline_s == math.inf:
+                # Such a download outwaits silence, and retries each refusal except that of the arena.
+                deadline_s = trio.current_time() + REFUSED_S * (failure.errno == errno.ENOSPC)
             if failure and not failure.final and trio.current_time() < deadline_s - FAILED_KEPT_S:
                 # the download hit the deadline of an earlier reader; this reader still has time
                 del file.failed[block]

@@ -29,6 +29,7 @@ from fs.cache.fetcher import Fetcher
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
+from fs.cache.room_waits import RoomWaits
 from fs.metadata.database import Index
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, Attr
@@ -96,6 +97,7 @@ class Evictor:
         self._last = 0.0, 0  # time and written bytes at the last check
         self.space_requests: list[tuple[int, int]] = []  # inode and size of each blocked write
         self.room_requests: list[int] = []  # free bytes that each blocked download needs
+        self.waits = RoomWaits(options.expects_room)
         self.has_memory_pressure = False
         self._has_room_left = False
         self.evicted_files = 0
@@ -196,7 +198,7 @@ class Evictor:
     # space
 
     async def make_room(self, need_bytes: int, prefer_eviction: bool) -> bool:
-        """Waits until *need_bytes* are free. Returns False after `ROOM_WAIT_S` seconds.
+        """Waits until *need_bytes* are free. Returns False after `ROOM_WAIT_S`, unless `waits` prolongs that.
 
         *prefer_eviction*: evict other files before dropping blocks of files that are being read. False for a file
         so large that it should replace its own blocks first.
@@ -210,7 +212,8 @@ class Evictor:
                 keeps_replicas=need_bytes <= self._unused_bytes(),  # other downloads end first
             )
             if freed_bytes < short_bytes:
-                if trio.current_time() > deadline_s and not self._open_files.pins.give_up():
+                is_over = trio.current_time() > self.waits.end_s(deadline_s)
+                if is_over and not self._open_files.pins.give_up():
                     return False
                 self.room_requests.append(need_bytes)
                 try:

@@ -32,7 +32,12 @@ class RequestSlots:
 
     def __init__(self, count: int) -> None:
         self.requests = trio.CapacityLimiter(count)
+        self._store_threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
         self.threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
+
+    def threads_of(self, found: StoredObject) -> trio.CapacityLimiter:
+        """Returns the threads for a call to a copy. Those that hang in the store leave the nodes theirs."""
+        return self.threads if found.key.startswith(REPLICA_PREFIX) else self._store_threads
 
     def of(self, found: StoredObject) -> trio.CapacityLimiter:
         """Returns the slots for a request to a copy."""
@@ -141,7 +146,7 @@ class HedgedRequest(Generic[T]):
     async def _ask(self, nursery: trio.Nursery, found: StoredObject) -> None:
         try:
             answer = await run_in_thread(
-                self._call, found, limiter=self._slots.threads, abandon_on_cancel=True
+                self._call, found, limiter=self._slots.threads_of(found), abandon_on_cancel=True
             )
         except StoreError as error:
             failure = Failure(found, error)

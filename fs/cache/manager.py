@@ -48,6 +48,7 @@ class CacheManager:
         self.loads = WholeLoads(open_files, paths, self.fetcher, owner, options.program_of)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
         self._arena = open_files.arena
+        self._is_patient = options.expects_room is not None
         self.spiller = None
         if (disk := open_files.arena.disk) is not None:
             kind = Spiller if open_files.arena.overflow is None else OverflowSpiller
@@ -75,6 +76,8 @@ class CacheManager:
             await nursery.start(self.fetcher.run)
             nursery.start_soon(self.evictor.run, self.admission.expected_write_bytes)
             nursery.start_soon(self.evictor.remove_leftovers)
+            if self._is_patient:
+                nursery.start_soon(self.evictor.waits.run)
             if self._arena.shares_memory:
                 nursery.start_soon(self.evictor.give_way)
             task_status.started()

@@ -18,6 +18,7 @@ import copy
 import enum
 import errno
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, TypeVar
@@ -42,7 +43,7 @@ from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import has_grown
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.piece_tables import REPLICA_PREFIX
-from fs.storage.retry import Backoff
+from fs.storage.retry import Backoff, RetryDeadline
 from fs.types import Attr
 
 log = logging.getLogger("ckptfs.fetch")
@@ -250,7 +251,7 @@ class ReplicaReader:
 
     def slots_of(self, found: StoredObject) -> tuple[trio.CapacityLimiter, trio.CapacityLimiter]:
         """Returns the limiters of the requests to a copy, and of their threads."""
-        return self._slots.of(found), self._slots.threads
+        return self._slots.of(found), self._slots.threads_of(found)
 
     def is_late(self, found: StoredObject) -> bool:
         return self._rank_of is not None and self._rank_of(found) is CopyRank.LATE
@@ -312,13 +313,13 @@ class ReplicaReader:
         Raises Superseded, or Unreadable, for example after `BAD_ATTEMPTS` if all copies are bad.
         *what* describes the request in messages.
         """
-        deadline_s = trio.current_time() + timeout_s
+        deadline = RetryDeadline(timeout_s)
         hashed_by_s = trio.current_time() + self._size / MIN_HASHED_BYTES_S
         backoff = Backoff()
         bad_attempts = 0
         while True:
             first = self._first
-            found, slots = first or (await self._find_copy(deadline_s), self._slots)
+            found, slots = first or (await self._find_copy(deadline.at_s), self._slots)
             hedged = HedgedRequest(request, self, slots)
             outcome = await hedged.run(found, may_hedge=self._rank_of is not None)
             if not isinstance(outcome, Failure):
@@ -326,7 +327,7 @@ class ReplicaReader:
                 return outcome.value
             found, failure = outcome
             if isinstance(failure, StillHashing) and trio.current_time() < hashed_by_s:
-                deadline_s = trio.current_time() + timeout_s
+                deadline = RetryDeadline(timeout_s)
                 await trio.sleep(HASHING_POLL_S)
                 continue
             failed = f"{what} {self._store.url(found.key)} failed: {failure}"
@@ -349,11 +350,16 @@ class ReplicaReader:
                 # a node deletes its copy before the others learn that the file was deleted
                 is_usual = isinstance(failure, ObjectMissing) and not self._objects.is_store_only
                 log.log(logging.DEBUG if is_usual else logging.WARNING, "%s; retrying", failed)
-            await self.look_up()
+            deadline.note(failure)
+            is_known = await self.look_up()
             if not self.is_current():
                 raise Superseded
+            if timeout_s == math.inf and not is_known:  # a silent etcd may know a good copy
+                is_final, deadline = False, RetryDeadline(timeout_s)
+            elif timeout_s == math.inf:
+                is_final = is_final and self.are_all_bad()  # it may have named one now
             end_s = trio.current_time() + wait_s
-            if is_final or end_s > deadline_s:
+            if is_final or end_s > deadline.at_s:
                 raise Unreadable(failed, final=is_final)
             # a node with a copy may die during the wait, and no event reports that
             while self._choose_copy() and trio.current_time() < end_s:  # noqa: ASYNC110

@@ -6,7 +6,8 @@ Invariants:
   were known.
 - If the store does not answer in time, the operation fails with EIO, never with "no such file".
 - Creating a new name does not wait for a store that does not answer. A directory created then is merged with the one in
-  the store later. If both contain a file of the same name, the local one wins.
+  the store later. If both contain a file of the same name, the local one wins. With an infinite timeout it
+  waits: an append would otherwise replace the stored file.
 - A lookup reads one name, and a listing reads one directory. Many lookups in one directory cause it to be listed.
 - A listing shows only names and file types. The metadata of an object are read when a program looks it up. If programs
   look up one entry after another, the next ones are read in advance.
@@ -23,6 +24,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 import stat
 import time
 from collections.abc import Iterable
@@ -96,6 +98,7 @@ class BucketCatalog:
         self._reading_ahead: set[int] = set()
         self._nursery: trio.Nursery | None = None
         self._owner = owner
+        self._is_patient = timeout_s == math.inf
         self.is_unlisted = self._state.is_listing_pending
         # these need nothing from the store
         self.scan, self.set_attr, self.set_xattr = local.scan, local.set_attr, local.set_xattr
@@ -335,8 +338,8 @@ class BucketCatalog:
             await self._resolve(parent, name, check_empty=True)
         if self._is_resolved(parent, name):
             return True
-        if not self._owner.has_outage():
-            with trio.move_on_after(NEW_NAME_WAIT_S):
+        if self._is_patient or not self._owner.has_outage():
+            with trio.move_on_after(math.inf if self._is_patient else NEW_NAME_WAIT_S):
                 try:
                     await self._resolve(parent, name, check_empty=True)
                     return True

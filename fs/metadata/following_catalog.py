@@ -119,7 +119,8 @@ class FollowingCatalog(BucketCatalog):
     async def _if_reachable(self, check: Callable[[trio.CancelScope], Awaitable[None]]) -> None:
         if trio.current_time() < self._paused_until_s:
             return
-        with trio.move_on_after(ANSWER_S) as scope, contextlib.suppress(FsError):  # logged
+        timeout_s = float("inf") if self._is_patient else ANSWER_S
+        with trio.move_on_after(timeout_s) as scope, contextlib.suppress(FsError):  # logged
             await check(scope)
             return
         self._paused_until_s = trio.current_time() + OUTAGE_PAUSE_S

@@ -42,6 +42,10 @@ class StoreError(CkptfsError):
     """A temporary failure: network, HTTP 5xx, SlowDown, expired credentials, clock skew."""
 
 
+class StoreFailed(StoreError):
+    """An error that may pass, but is no silence: a filesystem has returned it, or another node."""
+
+
 class StoreRefused(StoreError):
     """A failure that lasts until a person corrects it: access denied, no such bucket, no such directory."""
 
@@ -78,6 +82,19 @@ def lacks_space(error: object) -> bool:
     """Returns whether an error is that of a full disk or quota. Other nodes report only its text."""
     texts = os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "QuotaExceeded"
     return any(text in str(error) for text in texts)
+
+
+def is_silence(error: StoreError) -> bool:
+    """Returns whether a store or a node has only failed to answer: it is unreachable, slow or overloaded."""
+    answers = (
+        StoreFailed,
+        StoreRefused,
+        ObjectMissing,
+        ObjectChanged,
+        UploadMissing,
+        TransferDamaged,
+    )
+    return not (isinstance(error, answers) or lacks_space(error))
 
 
 def require_etag(name: str, etag: str, expect: str | None) -> None:

@@ -103,14 +103,27 @@ class Intent(msgspec.Struct, frozen=True):
     is_whole: bool
 
 
-def finish_intents(store: ObjectStore, on_progress: Callable[[], None]) -> None:
+Repeat = Callable[[Callable[[], None]], None]  # does some work, and again while the store is silent
+
+
+def once(work: Callable[[], None]) -> None:
+    work()
+
+
+def finish_intents(
+    store: ObjectStore, on_progress: Callable[[], None], repeat: Repeat = once
+) -> None:
     """Finishes the cuts of the previous owner. Blocks. Where that fails, the manifests still name whole saves."""
+
+    def finish() -> None:
+        for key, intent in read_intents(store).items():
+            if intent.is_whole and _Finisher(store, intent, on_progress).run():
+                log.warning("finished an interrupted upload to %s", store.describe())
+            remove_intent(store, key, intent)
+
     for attempts_left in reversed(range(ATTEMPTS)):
         try:
-            for key, intent in read_intents(store).items():
-                if intent.is_whole and _Finisher(store, intent, on_progress).run():
-                    log.warning("finished an interrupted upload to %s", store.describe())
-                remove_intent(store, key, intent)
+            repeat(finish)
             return
         except StoreError as error:
             if not attempts_left:

@@ -11,9 +11,11 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from fs.storage.base import (
+    Body,
     ObjectChanged,
     ObjectMissing,
     ObjectStore,
@@ -52,6 +54,8 @@ _CALLS = frozenset(
 )
 _BODY_AT = {"put": 1, "append": 1, "put_part": 3}  # position of the argument that is uploaded
 _WHOLE_FILE_CALLS = ("complete", "copy")  # these may take minutes in a healthy store
+_LOOKS = ("status", "open_object", "keys_in", "readable_keys_in")  # at a directory; not counted
+SYNCED_BYTES_S = 2 << 20  # a sync shows no progress, so it gets the time that this rate needs
 FAILED = ("refused", "failed")
 STALE_S = 120.0  # longer than any wait between two retries
 BOUNDS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
@@ -76,6 +80,15 @@ class Outage(NamedTuple):
     reason: str
 
 
+@dataclass(eq=False)
+class _Call:
+    """A running call. *sent_bytes*: of its *body*, at the last look."""
+
+    name: str
+    body: Body | None
+    sent_bytes: int = 0
+
+
 class MeteredStore:
     """Wraps *store* and counts its calls in `calls` (by operation and outcome) and `seconds` (latencies)."""
 
@@ -88,7 +101,7 @@ class MeteredStore:
         self.received_bytes = 0
         self.refusals = 0
         self._failing: Outage | None = None
-        self._running: Counter[str] = Counter()  # by operation
+        self._running: set[_Call] = set()
         self._silent_since_s: dict[str, float] = {}
 
     def failing(self) -> Outage | None:
@@ -97,33 +110,44 @@ class MeteredStore:
         return None if found is None or time.monotonic() - found.last_s > STALE_S else found
 
     def silent_for_s(self) -> float:
-        """Returns for how long calls of one operation have been running while none has ended."""
+        """Returns for how long calls of one operation have been running while none has ended or sent bytes."""
         with self._lock:
-            names = (name for name in +self._running if name not in _WHOLE_FILE_CALLS)
-            return max((time.monotonic() - self._silent_since_s[name] for name in names), default=0)
+            now_s, since_s = time.monotonic(), self._silent_since_s
+            unsynced_bytes: Counter[str] = Counter()
+            for call in self._running:
+                if call.body is not None and call.body.tell() != call.sent_bytes:
+                    call.sent_bytes, since_s[call.name] = call.body.tell(), now_s
+                if call.body is not None and call.sent_bytes == len(call.body):
+                    unsynced_bytes[call.name] += call.sent_bytes
+            names = {call.name for call in self._running}.difference(_WHOLE_FILE_CALLS)
+            due_s = (since_s[name] + unsynced_bytes[name] / SYNCED_BYTES_S for name in names)
+            return max(0, now_s - min(due_s, default=now_s))
 
     @contextlib.contextmanager
-    def _while_running(self, name: str) -> Iterator[None]:
+    def _while_running(self, name: str, args: tuple[Any, ...]) -> Iterator[None]:
+        body = args[_BODY_AT[name]] if name in _BODY_AT else None
         with self._lock:
-            if not self._running[name]:
+            if not any(other.name == name for other in self._running):
                 self._silent_since_s[name] = time.monotonic()
-            self._running[name] += 1
+            self._running.add(call := _Call(name, body if hasattr(body, "tell") else None))
         try:
             yield
         finally:
             with self._lock:
-                self._running[name] -= 1
+                self._running.remove(call)
                 self._silent_since_s[name] = time.monotonic()
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._store, name)
+        if name in _LOOKS:
+            return self._while_running(name, ())(found)
         if name not in _CALLS:
             return found
 
         def counted(*args: Any, **kwargs: Any) -> Any:
             began_s = time.perf_counter()
             try:
-                with self._while_running(name):
+                with self._while_running(name, args):
                     result = found(*args, **kwargs)
             except StoreError as error:
                 self._count(name, outcome_of(error), began_s, 0, 0, str(error))

@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import random
 import time
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
     UploadMissing,
+    is_silence,
 )
 from fs.storage.pace import Pace
 from fs.threads import run_in_thread
@@ -33,6 +35,8 @@ T = TypeVar("T")
 FIRST_S, CAP_S = 0.2, 30.0
 REFUSED_FIRST_S, REFUSED_CAP_S = 2.0, 60.0
 LOG_EVERY_S = 60.0
+REFUSED_S = 60.0  # for how long errors may last, if silence may last for ever
+START_RETRY_S = 2.0
 
 
 class UploadProblem(NamedTuple):
@@ -66,6 +70,38 @@ class Backoff:
         bound_s = min(cap_s, first_s * 2.0 ** min(self.attempts, 16))
         self.attempts += 1
         return self._rng.uniform(bound_s / 2 if refused else 0, bound_s)
+
+
+class RetryDeadline:
+    """Says until when a request is retried: for *timeout_s*. If that is infinite, only silence has no limit."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.at_s = trio.current_time() + timeout_s
+        self._is_patient = timeout_s == math.inf
+
+    def note(self, error: StoreError) -> None:
+        if self._is_patient and is_silence(error):
+            self.at_s = math.inf
+        elif self._is_patient:
+            self.at_s = min(self.at_s, trio.current_time() + REFUSED_S)
+
+
+def until_answered(
+    request: Callable[[], T], patience_s: float, on_progress: Callable[[], None]
+) -> T:
+    """Sends a request of a mount's start: once, or with infinite patience until it is answered. Blocks."""
+    logged_s = -math.inf
+    while True:
+        try:
+            return request()
+        except StoreError as error:
+            if patience_s < math.inf or not is_silence(error):
+                raise
+            if time.monotonic() > logged_s + LOG_EVERY_S:
+                logged_s = time.monotonic()
+                log.warning("the store does not answer, so the start waits: %s", error)
+        on_progress()
+        trio.run(trio.sleep, START_RETRY_S)
 
 
 class _Refusal(NamedTuple):

@@ -24,7 +24,7 @@ from fs.storage.base import (
     StoreRefused,
     TransferDamaged,
 )
-from fs.storage.retry import Backoff
+from fs.storage.retry import Backoff, RetryDeadline
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.discovery")
@@ -58,6 +58,7 @@ class RetryingClient:
         backoff = Backoff()
         reason = "no answer"
         refused = bad = 0
+        began_s, deadline = trio.current_time(), RetryDeadline(self._timeout_s)
         with trio.move_on_after(self._timeout_s):
             while True:
                 try:
@@ -79,12 +80,15 @@ class RetryingClient:
                     wait_s = REFUSED_WAIT_S
                 except StoreError as error:
                     reason = str(error)
+                    deadline.note(error)
+                    if trio.current_time() > deadline.at_s:
+                        break
                     wait_s = min(backoff.next_s(), WAIT_CAP_S)
                     if backoff.attempts == 1:
                         log.warning("%s; retrying", self._describe(action, key, reason))
                 await trio.sleep(wait_s)
         message = self._describe(action, key, reason)
-        log.error("%s; giving up after %.0f s (EIO)", message, self._timeout_s)
+        log.error("%s; giving up after %.0f s (EIO)", message, trio.current_time() - began_s)
         raise FsError(errno.EIO, message)
 
     def _describe(self, action: str, key: str, error: str) -> str:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fs.storage.options import preload_store
+from mount.node.coming_room import expects_room
 from mount.node.cycles import Cycles
 from mount.node.elected.table import execute
 from mount.node.node import Node
@@ -29,6 +30,8 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> N
     timeout_s = resources.patience.read_timeout_s
     cycles.import_names.bind(partial(node.coordinator.import_names, timeout_s=timeout_s))
     cycles.execute.bind(partial(execute, node))
+    if node.uploads is not None:
+        cycles.expects_room.bind(partial(expects_room, node.core, node.uploads, node.coordinator))
     cycles.require_closed()
     return node
 

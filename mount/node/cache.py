@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 
 import trio
 
@@ -61,6 +62,7 @@ class Cache:
         else:
             copies = core.objects
             reader = resources.store if resources.claim is None else resources.claim.store
+        is_patient = resources.claim is not None and core.patience.full_wait_s == math.inf
         self.manager = CacheManager(
             core.index,
             core.open_files,
@@ -80,6 +82,7 @@ class Cache:
                 core.has_copies,
                 hold,
                 lambda op: program_of(core.kernel.calls.pid_of(op.op_id)),
+                cycles.expects_room.stand_in() if is_patient else None,
             ),
         )
         self.scrubber = Scrubber(
@@ -90,8 +93,9 @@ class Cache:
         )
         self.disk_check = None
         if (spiller := self.manager.spiller) is not None:
+            limits = settings if resources.arena.overflow is None else core.patience
             self.disk_check = DiskCheck(
-                core.index, core.open_files, copies, spiller, self.scrubber, settings.read_timeout_s
+                core.index, core.open_files, copies, spiller, self.scrubber, limits.read_timeout_s
             )
 
     async def check_files(self) -> None:

@@ -44,6 +44,7 @@ class Cycles:
         # Uploads and replicas use the cache. It asks them which files it may evict or repair.
         self.cache_owner: Forward[CacheOwner] = Forward()
         self.scrub_owner: Forward[ScrubOwner] = Forward()
+        self.expects_room: Forward[Callable[[], Awaitable[bool]]] = Forward()
         # All parts may ask the coordinator. It runs the requests that this node answers, which use all parts.
         self.execute: Forward[Callable[[Request[Answer], Job], Awaitable[Answer | None]]] = (
             Forward()

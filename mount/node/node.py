@@ -117,7 +117,8 @@ class Node:
         if not directory.is_covered:
             return StoreWatch(*parts), None
         book = uploads.schedule.book
-        return CoveredWatch(*parts, book), StoreLooks(self.core, self.coordinator, arrivals, book)
+        looks = StoreLooks(self.core, directory, self.coordinator, arrivals, book)
+        return CoveredWatch(*parts, book), looks
 
     def _build_store_opens(self) -> StoreOpens | None:
         directory = None if self.store is None else as_directory(self.store)

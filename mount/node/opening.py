@@ -9,6 +9,7 @@ import contextlib
 import socket
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +37,7 @@ from mount.config import active
 from mount.config.settings import Settings
 from mount.node.resources import Resources
 from mount.node.room import Pools
-from mount.node.store import check_for_reading, check_for_uploads, claim_store
+from mount.node.store import check_for_reading, check_for_uploads, claim_store, repeat_as_owner
 from mount.system import disk_dir
 from mount.system.run_dir import RunDir
 from replicator.cluster_state import require_no_cluster
@@ -114,7 +115,7 @@ def open_resources(
         index.index_names()
         adopt_read_only(index, store.describe())
         return resources, None
-    is_reachable = fresh and check_for_uploads(store)
+    is_reachable = fresh and check_for_uploads(resources, store)
     ownership = Ownership(
         store,
         Owner.of_mount(arena_id(index), str(run_dir), arguments["supervisor_pid"]),
@@ -122,9 +123,9 @@ def open_resources(
         takes_over=takes_over,
         is_job=resources.is_job,
     )
-    claim = claim_store(store, ownership, is_reachable=is_reachable)
+    claim = claim_store(resources, store, ownership, is_reachable=is_reachable)
     if is_reachable and recorded_store(index) != store.describe():
-        finish_intents(claim.store, on_progress)
+        finish_intents(claim.store, on_progress, partial(repeat_as_owner, resources, ownership))
     index.index_names()
     adopt(index, store.describe())
     resources = replace(resources, claim=claim)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from fs.cache.arena import Arena
 from fs.metadata.catalog import no_fault
@@ -14,9 +14,12 @@ from fs.policy.rules import Policy
 from fs.storage.base import ObjectStore
 from fs.storage.ownership import Ownership
 from fs.storage.request_metrics import MeteredStore
+from fs.storage.retry import until_answered
 from fs.types import Fault
 from mount.config.patience import Patience, patience_of
 from mount.config.settings import Settings
+
+T = TypeVar("T")
 
 
 class StoreClaim(NamedTuple):
@@ -57,3 +60,7 @@ class Resources:
     @property
     def patience(self) -> Patience:
         return patience_of(self.settings, self.given, is_job=self.is_job)
+
+    def ask_store(self, request: Callable[[], T]) -> T:
+        """Sends a request of the start. A job repeats it while the store is silent. Blocks. Raises StoreError."""
+        return until_answered(request, self.patience.read_timeout_s, self.on_progress)

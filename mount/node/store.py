@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import stat
+from collections.abc import Callable
 
 import trio
 
@@ -20,17 +22,17 @@ from fs.storage.local_ids import is_real_root, local_gid
 from fs.storage.ownership import OwnedStore, Ownership, require_known_format
 from fs.threads import run_in_thread
 from fs.types import Attr
-from mount.node.resources import StoreClaim
+from mount.node.resources import Resources, StoreClaim
 
 log = logging.getLogger("ckptfs.tier")
 
 STATUS_TIMEOUT_S = 10.0
 
 
-def check_for_uploads(store: ObjectStore) -> bool:
+def check_for_uploads(resources: Resources, store: ObjectStore) -> bool:
     """Returns whether the store is reachable. Raises StoreRefused, as for wrong credentials."""
     try:
-        store.check()
+        resources.ask_store(store.check)
     except StoreRefused:
         raise
     except StoreError as error:
@@ -63,7 +65,9 @@ async def root_like_store(
     """Returns the attributes for the mount's *root*, so that new files get the group that the store would give them."""
     directory, top = None if store is None else as_directory(store), None
     if directory is not None and "gid" not in configured:
-        with contextlib.suppress(StoreError), trio.move_on_after(STATUS_TIMEOUT_S):
+        # without an answer, all files of a job would get another group than in the bare directory
+        timeout_s = math.inf if directory.is_covered else STATUS_TIMEOUT_S
+        with contextlib.suppress(StoreError), trio.move_on_after(timeout_s):
             top = await run_in_thread(directory.status, "", abandon_on_cancel=True)
     if top is None or (is_real_root() and not top.st_mode & stat.S_ISGID):
         return configured
@@ -73,9 +77,25 @@ async def root_like_store(
     return configured | {"mode": mode, "gid": local_gid(top.st_gid)}
 
 
-def claim_store(store: ObjectStore, ownership: Ownership, *, is_reachable: bool) -> StoreClaim:
+def claim_store(
+    resources: Resources, store: ObjectStore, ownership: Ownership, *, is_reachable: bool
+) -> StoreClaim:
     """Becomes the owner of the object store. Raises Owned if another mount or cluster owns it."""
     if is_reachable:  # otherwise claimed later, before the first upload
         with contextlib.suppress(StoreError):
-            ownership.claim()
+            resources.ask_store(ownership.claim)
     return StoreClaim(ownership, OwnedStore(store, ownership), is_reachable)
+
+
+def repeat_as_owner(resources: Resources, ownership: Ownership, work: Callable[[], None]) -> None:
+    """Implements fs.storage.intents.Repeat. A claim runs out during a pause, and no task renews it yet."""
+
+    def claim_and_work() -> None:
+        try:
+            ownership.require()
+        except StoreError:
+            if resources.is_job:
+                ownership.claim()
+        work()
+
+    resources.ask_store(claim_and_work)

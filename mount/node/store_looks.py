@@ -2,19 +2,22 @@
 
 Invariants:
 - A path that the job keeps using is compared in the background. A call waits only if its path was not for STALE_S.
-- A node waits at most WAIT_S in every STALE_S, and never inside a new checkpoint. So a slow store delays no save much.
+- A node waits at most WAIT_S in every STALE_S, and never inside a new checkpoint. A job also waits for a silent
+  store (mount.node.store_waits).
 - The files that a data loader opens crowd out no missing name and no listing.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import stat
 import time
 
 import trio
 
 from fs.keeper.book import SeriesBook
+from fs.storage.base import PlainDirectory
 from fs.storage.object_metadata import key_bytes, key_part
 from fs.types import Attr
 from fs.upload.arrivals import Arrivals
@@ -22,11 +25,12 @@ from fs.upload.store_watch import INTERVAL_S, WATCHED
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
 from mount.node.job import outcome_of
+from mount.node.store_waits import StoreWaits
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import CompareRequest
 
 STALE_S, WAIT_S = 30.0, 1.0
-SEND_S, POLL_S = 2.0, 0.02
+SEND_S = 2.0
 MAX_REMEMBERED = 16_384
 SENT_BYTES = 3000  # with one more path, they fit into a message between nodes
 
@@ -37,12 +41,18 @@ class StoreLooks:
     cache_timeout_s = INTERVAL_S
 
     def __init__(
-        self, core: Core, coordinator: Coordinator, arrivals: Arrivals, book: SeriesBook
+        self,
+        core: Core,
+        store: PlainDirectory,
+        coordinator: Coordinator,
+        arrivals: Arrivals,
+        book: SeriesBook,
     ) -> None:
         self._core = core
         self._coordinator = coordinator
         self._arrivals = arrivals
         self._book = book
+        self._waits = StoreWaits(store, core.patience.read_timeout_s)
         self._nursery: trio.Nursery | None = None
         self._began_s = 0.0  # the start of a job has compared all paths
         self._asked_s: dict[str, float] = {}
@@ -146,13 +156,13 @@ class StoreLooks:
             self._nursery.start_soon(self._compare_now, path)
         find, waited_s = self._core.paths.find, self._waited_s
         before = _identity(find(path))
-        with trio.move_on_after(WAIT_S - waited_s):
-            while not done.is_set():
-                if not self._core.settings.cluster and _identity(find(path)) != before:
-                    break  # the comparison ends with a notification that waits for this very call
-                with trio.move_on_after(POLL_S):
-                    await done.wait()
-        self._waited_s = max(self._waited_s, waited_s + trio.current_time() - began_s)
+
+        def has_changed() -> bool:
+            return not self._core.settings.cluster and _identity(find(path)) != before
+
+        limit_s = WAIT_S if self._waits.is_patient else WAIT_S - waited_s
+        waited_s += await self._waits.wait(done, has_changed, limit_s)
+        self._waited_s = max(self._waited_s, waited_s)
         return True
 
     async def _compare_now(self, path: str) -> None:
@@ -164,7 +174,8 @@ class StoreLooks:
 
     async def _ask(self, request: CompareRequest) -> None:
         # after a failure, the next look asks again
-        await outcome_of(self._coordinator.ask(request, user=MOUNT_OWNER))
+        retry_s = math.inf if request.is_awaited and self._waits.is_patient else 0.0
+        await outcome_of(self._coordinator.ask(request, retry_s, user=MOUNT_OWNER))
 
 
 def _identity(attr: Attr | None) -> tuple[int, int] | None:

@@ -7,7 +7,7 @@ Invariants:
 - Bytes of a changed file are never cached, so they cannot reach another open, another node or an upload.
 - A file that has only lost its name is verified before it is read in this way.
 - A file that is in the RAM of any node costs no request when it is read. fs.upload.store_watch finds its changes.
-- A call that changes an uploaded file compares it first, but goes on after COMPARE_S: no save waits for a hung store.
+- A call that changes an uploaded file compares it first, but goes on after COMPARE_S (mount.node.store_waits).
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from fs.types import Attr
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
 from mount.node.split_saves import SplitSaves
+from mount.node.store_waits import StoreWaits
 from mount.protocol.errors import CommandError
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import FollowRequest
@@ -93,6 +94,7 @@ class StoreOpens:
         self._coordinator = coordinator
         self._cluster = cluster
         self._following = following
+        self._waits = StoreWaits(store, core.patience.read_timeout_s)
         self._split_saves = SplitSaves(core, store, cluster)
         self._opens: dict[int, _Open] = {}
         self._refused_s: OrderedDict[str, float] = OrderedDict()  # the last ESTALE of each key
@@ -144,6 +146,7 @@ class StoreOpens:
             self._opens.pop(attr.ino, None)
         deadline_s = trio.current_time() + FOLLOW_S
         while trio.current_time() < deadline_s:
+            began_s = trio.current_time()
             try:
                 if await self._try_open(attr, flags):
                     return
@@ -157,6 +160,8 @@ class StoreOpens:
                 if error.errno != errno.ESTALE or not self._may_append_to_newer(attr, flags):
                     raise
                 return
+            if self._waits.is_patient:  # the time of the store does not count
+                deadline_s += trio.current_time() - began_s
             await trio.sleep(POLL_S)
 
     def _may_append_to_newer(self, attr: Attr, flags: int) -> bool:
@@ -272,12 +277,8 @@ class StoreOpens:
             return  # the kernel repeats a call only once
         differs, done = trio.Event(), trio.Event()
         self._nursery.start_soon(self._compare, attr, keys, differs, done)
-        with trio.move_on_after(COMPARE_S) as waiting:
-            # The comparison may end with a notification that waits for this very call.
-            while not (done.is_set() or self._has_changed(attr)):
-                with trio.move_on_after(POLL_S):
-                    await done.wait()
-        if waiting.cancelled_caught and not done.is_set():
+        await self._waits.wait(done, lambda: self._has_changed(attr), COMPARE_S)
+        if not (done.is_set() or self._has_changed(attr)):
             self._overdue.add(done)
         if differs.is_set() and self._has_changed(attr):
             self._refuse(keys[0])

@@ -42,12 +42,12 @@ from fs.storage.base import (
     TransferDamaged,
 )
 from fs.storage.checksums import Digests
-from fs.storage.intents import finish_intents
+from fs.storage.intents import Repeat, finish_intents, once
 from fs.storage.object_metadata import (
     PREFIX,
     parse_metadata,
 )
-from fs.storage.retry import Backoff
+from fs.storage.retry import Backoff, RetryDeadline
 from fs.storage.store_size import is_large_directory
 from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_NUMBER, Attr, InodeNumber
@@ -89,7 +89,7 @@ class Importer:
     *next_inos* returns unused inode numbers. *on_progress* is called every PROGRESS_S: an import may take hours.
 
     *on_objects* is called with the records of objects before their files exist. *old_records*: the keys of the records
-    that these replace, by object key.
+    that these replace, by object key. *patience_s*: for a silent store.
     """
 
     def __init__(
@@ -100,7 +100,9 @@ class Importer:
         on_progress: Callable[[], None] = lambda: None,
         on_objects: Callable[[Iterable[Kv]], None] = lambda found: None,
         old_records: Mapping[str, bytes] = MappingProxyType({}),
+        patience_s: float = RETRY_FOR_S,
     ) -> None:
+        self._patience_s = max(patience_s, RETRY_FOR_S)
         self._old_records = old_records
         self._on_progress = on_progress
         self._on_objects = on_objects
@@ -113,11 +115,11 @@ class Importer:
         self._owner = os.getuid(), os.getgid()
         self.imported = 0
 
-    async def run(self, *, is_job: bool = False) -> None:
+    async def run(self, *, is_job: bool = False, repeat: Repeat = once) -> None:
         """Imports the bucket, unless that was done before. Raises EtcdError, StoreError."""
         if await has_store_names(self._etcd):
             return
-        await run_in_thread(finish_intents, self._store, self._on_progress)
+        await run_in_thread(finish_intents, self._store, self._on_progress, repeat)
         is_large = is_job and await self._ask(functools.partial(is_large_directory, self._store))
         if is_large and await self._mark_root():
             return
@@ -172,13 +174,15 @@ class Importer:
         await self._create(found)
 
     async def _ask(self, request: Callable[[], T]) -> T:
-        """Returns the result of a request. Raises StoreError if it is refused, or fails for RETRY_FOR_S."""
-        backoff, end_s = Backoff(), trio.current_time() + RETRY_FOR_S
+        """Returns the result of a request. Raises StoreError if it is refused, or fails for too long."""
+        backoff, deadline = Backoff(), RetryDeadline(self._patience_s)
         while True:
             try:
                 return await run_in_thread(request)
             except StoreError as error:
-                if isinstance(error, ObjectMissing | StoreRefused) or trio.current_time() > end_s:
+                deadline.note(error)
+                is_over = trio.current_time() > deadline.at_s
+                if is_over or isinstance(error, ObjectMissing | StoreRefused):
                     raise
                 if not backoff.attempts:
                     log.warning("%s; retrying", error)

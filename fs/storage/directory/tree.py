@@ -23,6 +23,7 @@ from fs.storage.base import (
     PROBES,
     SPARE,
     StoreError,
+    StoreFailed,
     StoreRefused,
 )
 from fs.storage.directory.permissions import if_permitted, set_mode
@@ -218,5 +219,5 @@ def sync_parent(path: bytes) -> None:
 
 def os_error(error: OSError, action: str) -> StoreError:
     """Converts an OSError. *action*: the operation and its object, for the message."""
-    kind = StoreRefused if error.errno in _REFUSED else StoreError
+    kind = StoreRefused if error.errno in _REFUSED else StoreFailed
     return kind(f"{action}: {error.strerror or error}")

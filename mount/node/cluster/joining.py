@@ -10,12 +10,14 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import logging
+import math
 import socket
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
@@ -27,8 +29,8 @@ from fs.storage.ownership import Owner, Ownership
 from fs.types import ROOT_INO
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import Settings, parse_cluster, parse_listen, wants_tls
-from mount.node.resources import Resources
-from mount.node.store import check_for_uploads, claim_store
+from mount.node.resources import Resources, StoreClaim
+from mount.node.store import check_for_uploads, claim_store, repeat_as_owner
 from mount.system.addresses import address_in, advertised_address, own_address
 from mount.system.run_dir import loopback_secret
 from mount.system.shared_state import OWNERS_FILE
@@ -53,6 +55,7 @@ from replicator.uploads.leader import agree_on_store
 
 log = logging.getLogger("ckptfs.cluster")
 
+T = TypeVar("T")
 NAME_POLL_S, LEASE_MARGIN_S = 0.25, 3.0  # etcd ends a lease late, more so after an election
 JOIN_TIMEOUT_S = 10.0  # many nodes may start at once, and etcd may elect a leader
 BACKLOG = 4096  # beyond it, a busy node would look dead to a probe
@@ -90,7 +93,7 @@ def join_cluster(
     if store is None:
         require_recorded_store(index, None)
     else:
-        is_reachable = resources.fresh and check_for_uploads(store)
+        is_reachable = resources.fresh and check_for_uploads(resources, store)
         index.index_names()
         adopt(index, store.describe())
     listening = _listen(settings.listen, endpoints, resources.port, loopback=not settings.tls)
@@ -99,14 +102,18 @@ def join_cluster(
     identity = ClusterState(index).identity()
     has_new_arena = identity is None
     if resources.fresh or identity is None:
-        identity = trio.run(_join, resources, JoinRequest(cluster, settings.node), rules)
+        step = partial(_join, resources, JoinRequest(cluster, settings.node), rules)
+        # a previous member can continue alone
+        give_up_s = JOIN_TIMEOUT_S if has_new_arena else GIVE_UP_S
+        identity = trio.run(_with_etcd, resources, give_up_s, step)
     else:
         _require_upgradable(index, settings.node)
     credentials = _credentials(settings)
     claim = None
     if store is not None:
         if has_new_arena:
-            trio.run(_agree_on_owner, settings, run_dir)
+            agree = partial(_agree_on_owner, settings, run_dir)
+            trio.run(_with_etcd, resources, JOIN_TIMEOUT_S, agree)
         job_id = _job_owner_id(run_dir)
         ownership = Ownership(
             store,
@@ -115,9 +122,10 @@ def join_cluster(
             takes_over=takes_over,
             is_job=bool(job_id),
         )
-        claim = claim_store(store, ownership, is_reachable=is_reachable)
+        claim = claim_store(resources, store, ownership, is_reachable=is_reachable)
         if resources.fresh or has_new_arena:
-            trio.run(_import_objects, resources, claim.store)
+            import_objects = partial(_import_objects, resources, claim)
+            trio.run(_with_etcd, resources, GIVE_UP_S, import_objects)
     access = ClusterAccess(
         identity=identity,
         has_new_arena=has_new_arena,
@@ -131,6 +139,38 @@ def join_cluster(
     return replace(resources, policy=rules.policy, claim=claim), access
 
 
+async def _with_etcd(
+    resources: Resources, give_up_s: float, step: Callable[[Etcd], Awaitable[T]]
+) -> T:
+    """Runs a step of the join. A job waits for a silent etcd beyond *give_up_s*, but not for a dead one."""
+    if resources.patience.read_timeout_s < math.inf:
+        return await step(_connect(resources.settings, give_up_s=give_up_s))
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_watch_etcd, resources)
+            result = await step(_connect(resources.settings, give_up_s=math.inf))
+            nursery.cancel_scope.cancel()
+    except ExceptionGroup as group:
+        raise group.exceptions[0] from None
+    return result
+
+
+async def _watch_etcd(resources: Resources) -> None:
+    """Raises Unavailable if etcd's port still refuses after JOIN_TIMEOUT_S, which is enough for a restart."""
+    await trio.sleep(GIVE_UP_S)
+    etcd, refusals = _connect(resources.settings, give_up_s=JOIN_TIMEOUT_S / 2), 0
+    while True:
+        resources.on_progress()
+        try:
+            await etcd.get(OWNER_ID_KEY)
+            refusals = 0
+        except Unavailable as error:
+            refusals = refusals + 1 if "refused" in str(error).lower() else 0
+            if refusals > 1:
+                raise
+        await trio.sleep(LEASE_MARGIN_S)
+
+
 def _job_owner_id(run_dir: Path) -> str:
     """Returns the ID under which this start of a job owns the store; "" for another cluster."""
     with contextlib.suppress(FileNotFoundError):
@@ -138,9 +178,8 @@ def _job_owner_id(run_dir: Path) -> str:
     return ""
 
 
-async def _agree_on_owner(settings: Settings, run_dir: Path) -> None:
+async def _agree_on_owner(settings: Settings, run_dir: Path, etcd: Etcd) -> None:
     """Passes that ID from the first node of a job to those that join."""
-    etcd = _connect(settings, give_up_s=JOIN_TIMEOUT_S)
     if settings.new_cluster and (own := _job_owner_id(run_dir)):
         await etcd.txn(Txn().put(OWNER_ID_KEY, own.encode()))
     elif settings.join and (value := (await etcd.get(OWNER_ID_KEY))[0].value):
@@ -162,10 +201,11 @@ def _mounted_ns(index: Index, *, is_new: bool) -> int:
     return int(index.note(MOUNTED_NOTE) or 1)
 
 
-async def _join(resources: Resources, request: JoinRequest, rules: ClusterRules) -> Identity:
+async def _join(
+    resources: Resources, request: JoinRequest, rules: ClusterRules, etcd: Etcd
+) -> Identity:
     index, state = resources.index, ClusterState(resources.index)
     is_member = state.identity() is not None  # then it can continue alone
-    etcd = _connect(resources.settings, give_up_s=GIVE_UP_S if is_member else JOIN_TIMEOUT_S)
     try:
         identity = await _join_when_free(etcd, resources, request)
     except OutdatedCluster:
@@ -200,11 +240,18 @@ async def require_same_store(etcd: Etcd, store: ObjectStore | None) -> None:
         await agree_on_store(etcd, "" if store is None else store.describe())
 
 
-async def _import_objects(resources: Resources, store: ObjectStore) -> None:
-    etcd, index = _connect(resources.settings), resources.index
+async def _import_objects(resources: Resources, claim: StoreClaim, etcd: Etcd) -> None:
+    index, patience_s = resources.index, resources.patience.read_timeout_s
     try:
-        importer = Importer(etcd, store, partial(next_inos, index), resources.on_progress)
-        await importer.run(is_job=resources.is_job)
+        importer = Importer(
+            etcd,
+            claim.store,
+            partial(next_inos, index),
+            resources.on_progress,
+            patience_s=patience_s,
+        )
+        repeat = partial(repeat_as_owner, resources, claim.ownership)
+        await importer.run(is_job=resources.is_job, repeat=repeat)
     except Unavailable:
         if index.is_empty(ROOT_INO):
             raise  # a previous member has already done this

@@ -15,6 +15,7 @@ from fs.cache.arena import Arena
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOwner
 from fs.cache.room import CacheLag, Pool, room_in
+from fs.cache.room_waits import RoomWaits
 from mount.config.settings import Settings
 from mount.node.room import Pools
 from mount.system import memory
@@ -94,7 +95,8 @@ def test_counts_below_a_limit_are_read_before_its_own(tmp_path, monkeypatch):
 def test_write_that_fails_despite_free_space_ends_at_its_deadline(tmp_path):
     """A quota on /dev/shm refuses writes although statvfs reports space."""
     arena = Arena(tmp_path, size_bytes=64 * MIB)
-    admission = Admission(OpenFiles(arena), MagicMock(), MagicMock(), MagicMock(), CacheOwner(), 3)
+    evictor = MagicMock(waits=RoomWaits(None))
+    admission = Admission(OpenFiles(arena), MagicMock(), MagicMock(), evictor, CacheOwner(), 3)
 
     async def retry():
         deadline_s, granted = trio.current_time() + 3, []

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from fs.storage.base import ObjectMissing, StoreError, StoreRefused, UploadMissing
+from fs.storage.base import ObjectMissing, StoreError, StoreFailed, StoreRefused, UploadMissing
 from fs.storage.directory import attributes, directories, parts, tree
 from fs.storage.directory.attributes import HIDDEN
 from fs.storage.directory.store import DirectoryStore
@@ -359,7 +359,7 @@ class TestDisksThatFail:
         ):
             with pytest.raises(StoreError, match="No space left") as caught:
                 call()
-            assert type(caught.value) is StoreError
+            assert type(caught.value) is StoreFailed
         assert read(store, "file") == b"old" and store.head("file").meta == {"ckptfs-a": "b"}
         assert listed(store, deep=True) == (["file"], [])
         assert store.parts("upload", upload_id) == []
@@ -388,7 +388,7 @@ def test_disk_errors_are_temporary_or_permanent() -> None:
     permanent = [errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG]
     for code in temporary:
         error = tree.os_error(OSError(code, os.strerror(code)), "storing x")
-        assert type(error) is StoreError and os.strerror(code) in str(error)
+        assert type(error) is StoreFailed and os.strerror(code) in str(error)
     for code in permanent:
         assert type(tree.os_error(OSError(code, "x"), "storing x")) is StoreRefused
 
