@@ -52,6 +52,15 @@ class SlowDirectory:
     def limit(self, mib_s: float) -> None:
         self._mib_s.value = mib_s
 
+    @contextlib.contextmanager
+    def paused(self):
+        """Lets all calls hang that the kernel cannot answer from its caches."""
+        os.kill(self._server.pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(self._server.pid, signal.SIGCONT)
+
     @property
     def read_bytes(self) -> int:
         """The bytes of checkpoint files that all clients have read."""

@@ -84,7 +84,9 @@ def test_only_the_used_names_are_read(top):
 
 
 @pytest.mark.parametrize("link", [network.STORE, pytest.param(network.ETCD, marks=long)])
-def test_names_that_cannot_be_imported_are_not_missing(top, link):
+def test_names_that_cannot_be_imported_are_not_missing(top, link, monkeypatch):
+    timeouts = frozenset(["read_timeout_s", "lease_s"])  # the user has set them
+    monkeypatch.setattr("mount.config.active.given_keys", lambda run: timeouts)
     fill(top, ["run/step_1/model"])
 
     async def story(cluster, elected, node):
@@ -101,11 +103,27 @@ def test_names_that_cannot_be_imported_are_not_missing(top, link):
         ):
             with pytest.raises(OSError, match=rf"Errno {errno.EIO}\b"):
                 await call(*paths)
-        await node.rename("own/tmp", "own/step_2")
+        if link == network.STORE:  # a job has no offline mode
+            await node.rename("own/tmp", "own/step_2")
         for each in cluster.nodes:
             each.heal()
         await cluster.sleep(2 * LEASE_S)
         assert await node.read("run/step_1/model") == b"run/step_1/model"
+
+    play(top, story)
+
+
+def test_first_look_waits_for_a_silent_store(top):
+    fill(top, ["run/step_1/model"])
+
+    async def story(cluster, elected, node):
+        async def heal_later():
+            await cluster.sleep(150)
+            elected.heal()
+
+        elected.cut(network.STORE)
+        cluster.nursery.start_soon(heal_later)
+        assert await node.listdir("run") == ["step_1/"]
 
     play(top, story)
 
