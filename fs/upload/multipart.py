@@ -25,7 +25,7 @@ import trio
 
 from fs.cache.pins import Pin
 from fs.errors import FsError
-from fs.storage.base import ObjectChanged, StoreRefused, UploadedPart, UploadMissing
+from fs.storage.base import PIECE_BYTES, ObjectChanged, StoreRefused, UploadedPart, UploadMissing
 from fs.storage.body import FileBody
 from fs.storage.checksums import Digests, hash_file, table_bytes_for
 from fs.storage.object_metadata import metadata_of
@@ -125,6 +125,7 @@ class MultipartUpload:
         self.is_damaged = False  # the contents of the pin
         self.done = trio.Event()
         self.sent_bytes = 0
+        self._bodies: dict[int, FileBody] = {}  # of the parts that this node is sending
         self.entry_id = 0
         self._transfer = transfer
         self._pin = None if pin is None else pin.share()
@@ -135,6 +136,13 @@ class MultipartUpload:
     @property
     def has_failed(self) -> bool:
         return self.done.is_set() and self.ready is None
+
+    @property
+    def progress_bytes(self) -> int:
+        """Like `sent_bytes`, with the parts under way. In a slow store, these take minutes."""
+        # the last piece that was read may not be written yet
+        begun = (max(0, body.tell() - PIECE_BYTES) for body in self._bodies.values())
+        return self.sent_bytes + sum(begun)
 
     def stop(self) -> None:
         """Cancels the upload. `AbandonedUploads` removes its parts from the store."""
@@ -250,6 +258,7 @@ class MultipartUpload:
                 return transfer.store.put_part(key, upload_id, number, body)
 
             await transfer.priority.wait_for_turn()
+            self._bodies[number] = body
             try:
                 async with transfer.caller.pace.part() if remote else contextlib.nullcontext():
                     etag = await transfer.caller.attempt(
@@ -257,6 +266,8 @@ class MultipartUpload:
                     )
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
+            finally:
+                del self._bodies[number]
             transfer.multipart_table.record_parts(self.entry_id, {number: etag})
             transfer.fault("upload:part")
             sent[number] = etag

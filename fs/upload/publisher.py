@@ -524,7 +524,7 @@ class Publisher:
             self._oldest_ns.get(unit, next(iter(changes.values())).since_ns)
             for unit, changes in differences.units.items()
         )
-        uploading = [(upload.key, upload.sent_bytes, upload.size) for upload in self.uploads]
+        uploading = [(upload.key, upload.progress_bytes, upload.size) for upload in self.uploads]
         return UploadProgress(
             differences.count() - differences.count_skipped(),
             differences.size_bytes() - differences.skipped_bytes,

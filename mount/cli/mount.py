@@ -368,7 +368,7 @@ def install_helper(directory: str) -> None:
     "--drain-timeout",
     "drain_s",
     type=Duration(),
-    help="Stop uploading after this time (default: the setting umount_drain_s).",
+    help="Stop uploading after this time (default: the setting umount_drain_s, or 5m without progress).",
 )
 @click.option("--no-drain", is_flag=True, help="Do not upload remaining files.")
 @quiet_option

@@ -9,20 +9,31 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+import msgspec
 import trio
 
 from fs.metadata.object_table import StoredObject
 from fs.upload.durability import SKIPPED
 from mount.control.handlers.wait import await_news_of_deaths
-from mount.node.job import Job
+from mount.node.job import Job, outcome_of
 from mount.node.node import Node
+from mount.node.status import upload_status
 from mount.node.unreplicated import first_reports, replica_progress
-from mount.node.unsaved import CONFIRM_S, missing_objects, store_progress, summarize_unsaved
+from mount.node.unsaved import (
+    CONFIRM_S,
+    Unconfirmed,
+    missing_objects,
+    store_progress,
+    summarize_unsaved,
+)
 from mount.node.uploads import Uploads
-from mount.protocol.answers import DrainAnswer, Notice
+from mount.protocol.answers import DrainAnswer, Notice, StoreProgress
+from mount.protocol.errors import CommandError
 from mount.protocol.requests import DrainRequest
 
 if TYPE_CHECKING:
@@ -73,8 +84,55 @@ async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> 
 
 
 async def _drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
-    default_s = node.core.settings.umount_drain_s
-    timeout_s = max(0.0, default_s if request.timeout_s is None else request.timeout_s)
+    limit_s = node.core.settings.umount_drain_s
+    if request.timeout_s is not None:
+        return await _drain_for(node, request, job, max(0.0, request.timeout_s))
+    if "umount_drain_s" in node.core.resources.given:
+        return await _drain_for(node, request, job, limit_s)
+    # the default limit counts from the last progress
+    end_s = trio.current_time() + limit_s
+
+    async def follow_progress() -> None:
+        nonlocal end_s
+        least = math.inf
+        while True:
+            await trio.sleep(RETRY_S)
+            # only a new low counts: under a full quota, each attempt sends the same bytes again
+            if (left := await _work_left(node)) < least:
+                least, end_s = left, trio.current_time() + limit_s
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(follow_progress)
+        while True:
+            due_s = end_s
+            outcome = await outcome_of(
+                _drain_for(node, request, job, max(0.0, due_s - trio.current_time()))
+            )
+            is_cut_short = isinstance(outcome, CommandError) or outcome.timed_out
+            if not (is_cut_short and due_s <= trio.current_time() < end_s):
+                break
+        nursery.cancel_scope.cancel()
+    if isinstance(outcome, CommandError):
+        raise outcome
+    return outcome
+
+
+async def _work_left(node: Node) -> float:
+    """Returns a number that falls with each uploaded change, and with each byte that leaves this node."""
+    uploads = {**upload_status(node), **await node.coordinator.ask_for_uploads()}
+    progress = msgspec.convert(uploads, StoreProgress)
+    left = progress.pending_objects + progress.pending_bytes - (progress.sent_bytes or 0)
+    if (cluster := node.cluster) is None:
+        return left
+    if not cluster.handover.has_staying_nodes():
+        return math.inf if node.coordinator.problem else left
+    # the uploads of the nodes that stay never end
+    attrs = filter(None, map(node.core.index.attr, cluster.handover.left()))
+    sent_bytes_of = cluster.replicas.peer_server.sent_bytes_of
+    return sum(1 + max(0, attr.size - sent_bytes_of(attr.ino)) for attr in attrs)
+
+
+async def _drain_for(node: Node, request: DrainRequest, job: Job, timeout_s: float) -> DrainAnswer:
     if node.cluster is not None:
         if request.confirm and node.uploads is not None:
             await _confirm_last_copies(node, node.cluster)
@@ -91,13 +149,25 @@ async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) ->
     await node.vfs.unclosed.flush_logs()
     deadline_s = trio.current_time() + timeout_s
     drained = await upload_until(uploads, deadline_s)
-    if drained and confirm and await missing_objects(node, node.core.objects.all, deadline_s):
+    if drained and confirm and await _find_missing(node, node.core.objects.all, deadline_s):
         drained = await upload_until(uploads, deadline_s)
     answer = await summarize_unsaved(node, "", DrainAnswer)
     answer.skipped_files = uploads.differences.skipped_files
     answer.skipped_bytes = uploads.differences.skipped_bytes
     answer.timed_out = not drained
     return answer
+
+
+async def _find_missing(
+    node: Node, objects: Callable[[], list[StoredObject]], deadline_s: float
+) -> set[str]:
+    """Like `missing_objects`. A job gives a slow store all the time that it needs, and asks again after an error."""
+    if math.isfinite(node.core.patience.umount_drain_s):
+        return await missing_objects(node, objects, deadline_s)
+    checked = await node.require_uploads().object_check.check(objects())
+    if checked.unknown:
+        raise Unconfirmed(checked.unknown)
+    return checked.missing
 
 
 async def upload_until(uploads: Uploads, deadline_s: float) -> bool:
@@ -143,10 +213,10 @@ async def _confirm_last_copies(node: Node, cluster: ClusterMember) -> None:
         return attr is not None and bool(attr.cached) and not others
 
     deadline_s = trio.current_time() + CONFIRM_S
-    missing = await missing_objects(
+    missing = await _find_missing(
         node, lambda: [found for found in objects.all() if is_last(found)], deadline_s
     )
-    with trio.move_on_at(deadline_s):
+    with trio.move_on_after(CONFIRM_S):
         # the check reports missing objects to the publishing node, then deletes this node's records of them
         while any(objects.get(key) for key in missing):  # noqa: ASYNC110
             await trio.sleep(POLL_S)

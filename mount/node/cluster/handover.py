@@ -124,7 +124,8 @@ class Handover:
         silent = await self._losses.find_silent(holders - {self._me.arena})
         self._silent = {name for arena, name in self._membership.arenas.items() if arena in silent}
 
-    def _left(self) -> list[int]:
+    def left(self) -> list[int]:
+        """Returns the files (node ids) that a drain still waits for."""
         leaving = {name for name, record in self._membership.members.items() if record.leaving}
         return self.stored_only_on(leaving | self._silent)
 
@@ -132,7 +133,7 @@ class Handover:
         if await self.find_unsafe():
             return True
         await self._probe_holders()
-        return bool(self._left())
+        return bool(self.left())
 
     async def drain(self, timeout_s: float) -> list[int]:
         """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""
@@ -150,7 +151,7 @@ class Handover:
             log.warning("%s", error)
         finally:
             self._background.start_soon(self._cancel_later, self._drains)
-        return list(dict.fromkeys([*self._left(), *self.open_for_writing()]))
+        return list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
 
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""
