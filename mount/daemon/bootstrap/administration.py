@@ -16,7 +16,7 @@ from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.roster import Roster, known_members
 from mount.daemon.bootstrap.state_dir import StateDir, StateInUse, write_private
 from mount.daemon.bootstrap.tokens import JoinToken
-from replicator.etcd import Unavailable
+from replicator.etcd import REQUEST_S, Unavailable
 from replicator.transport.tls import CA
 
 POLL_S = 0.1
@@ -56,7 +56,18 @@ def recover_quorum(state: StateDir, *, force: bool = False) -> None:
             own_address.keep_or_move(state, "")
             trio.run(_recover_unmounted, state)
     except StateInUse:
-        _ask_agent(state)
+        ask_agent(state)
+
+
+def has_quorum(state: StateDir) -> bool:
+    """Returns whether etcd answers now. Does not wait for an election."""
+
+    async def ask() -> bool:
+        with trio.move_on_after(REQUEST_S):
+            return bool(await _quorum(state))
+        return False
+
+    return trio.run(ask)
 
 
 async def _quorum(state: StateDir) -> list[plan.EtcdMember]:
@@ -78,7 +89,8 @@ async def _recover_unmounted(state: StateDir) -> None:
         await etcd.stop()
 
 
-def _ask_agent(state: StateDir) -> None:
+def ask_agent(state: StateDir) -> None:
+    """Makes a mounted voter the only member of etcd, without any check. Raises CkptfsError."""
     state.recovery_request.touch()
     deadline_s = time.monotonic() + 2 * recovery.RECOVERY_S
     try:

@@ -63,6 +63,7 @@ class Agent:
         self._membership = OwnMembership(state, self._roster, self._etcd, lease_s)
         self._server = JoinServer(state, self._roster)
         self._changed = trio.Event()
+        self._asking = trio.CancelScope()
         self._is_starting = bool(arguments["is_first"])
         self._started_s = self._quorum_s = time.monotonic()
         self._members: list[plan.EtcdMember] = []
@@ -125,15 +126,20 @@ class Agent:
 
     async def _keep_membership(self, nursery: trio.Nursery) -> None:
         is_following = has_asked = False
+        nursery.start_soon(self._hurry_recovery)
         while True:
             self._changed = trio.Event()
             is_settled, has_quorum, pause_s = False, False, RETRY_S
             try:
                 await self._start_etcd()
-                if not self._roster.has_quorum and has_asked:
-                    await self._membership.search()
-                has_asked = True
-                view = await self._roster.read()
+                with trio.CancelScope() as self._asking:
+                    if not self._roster.has_quorum and has_asked:
+                        await self._membership.search()
+                    has_asked = True
+                    view = await self._roster.read()
+                if self._asking.cancelled_caught:
+                    has_asked = False
+                    continue
                 has_quorum, self._members, self._quorum_s = True, view.members, time.monotonic()
                 if self._is_quorum_lost:
                     log.info("etcd has a quorum again")
@@ -165,6 +171,13 @@ class Agent:
                 self._report_start(is_settled=is_settled, has_quorum=has_quorum)
             with trio.move_on_after(pause_s):
                 await self._changed.wait()
+
+    async def _hurry_recovery(self) -> None:
+        """Ends a round's wait for dead members. A job that has lost them may be killed within 30 s."""
+        while True:
+            await trio.sleep(RETRY_S / 2)
+            if os.path.exists(self._state.recovery_request):  # noqa: ASYNC240 (a local file)
+                self._asking.cancel()
 
     async def _start_etcd(self) -> None:
         self._etcd.limit_log()

@@ -1,4 +1,4 @@
-"""Reads the end of the write-ahead log of a stopped member of etcd, and commits a copy of it.
+"""Reads the end of the write-ahead log of a stopped member of etcd, and commits it or a copy.
 
 A member writes each entry before it acknowledges it, but the commit index only with a later entry. And
 --force-new-cluster drops the entries after that index. After a kill, these include acknowledged changes.
@@ -6,7 +6,7 @@ A member writes each entry before it acknowledges it, but the commit index only 
 Invariants:
 - Of a majority of the members, the one with the highest `position` has every acknowledged change (Raft's rule for
   elections). Its other entries are requests without an answer, which may take effect.
-- Only the copy gets a new record. etcd verifies the checksums of all records when it opens that.
+- A commit only adds one record. etcd verifies the checksums of all records when it opens the log.
 """
 
 from __future__ import annotations
@@ -109,6 +109,18 @@ class RaftLog:
         *full, tail = self._files
         for path in full:
             os.link(path, target / WAL / path.name)
+        self._write_committed(target / WAL / tail.name)
+
+    def commit(self) -> None:
+        """Commits all entries. Only for a member that goes on alone."""
+        temporary = self._path / WAL / "committed.tmp"  # etcd ignores this suffix
+        try:
+            self._write_committed(temporary)
+            temporary.replace(self._files[-1])
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    def _write_committed(self, target: Path) -> None:
         term, index = self.position
         state = self._state | {"term": max(term, self._state.get("term", 0)), "commit": index}
         data = _STATE.encode(state)
@@ -117,5 +129,7 @@ class RaftLog:
         )
         padding = -len(record) % WORD
         word = len(record).to_bytes(WORD - 1, "little") + bytes([padding and 0x80 | padding])
-        with tail.open("rb") as old, (target / WAL / tail.name).open("wb") as new:
+        with self._files[-1].open("rb") as old, target.open("wb") as new:
             new.writelines((old.read(self._end.end), word, record, bytes(padding)))
+            new.flush()
+            os.fsync(new.fileno())

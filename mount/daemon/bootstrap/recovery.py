@@ -18,6 +18,7 @@ import logging
 import trio
 
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
+from mount.daemon.bootstrap.raft_log import RaftLog
 from mount.daemon.bootstrap.roster import RECOVERED, remember_members
 from mount.daemon.bootstrap.state_dir import StateDir
 from replicator.etcd import Etcd, EtcdError, Txn
@@ -28,6 +29,7 @@ RECOVERY_S = 120.0
 # etcd takes a snapshot after every second write, and later writes record it as committed
 SNAPSHOT_WRITES = 4
 WRITES_AT_ONCE = 16  # an ignored write gets no answer
+_QUICK_ELECTION = "--heartbeat-interval=10", "--election-timeout=50"  # it has no peer to wait for
 
 
 async def recover(state: StateDir, etcd: EtcdProcess) -> None:
@@ -36,8 +38,14 @@ async def recover(state: StateDir, etcd: EtcdProcess) -> None:
     address = state.config().address
     await etcd.stop()
     try:
+        RaftLog(state.etcd_data).commit()  # the lost leader may have acknowledged the last entries
+    except (OSError, ValueError) as error:
+        log.warning("cannot commit the log of etcd, so its last changes may be lost: %s", error)
+    try:
         with trio.fail_after(RECOVERY_S):
-            client = Etcd([etcd.start_alone()], certificates=state.tls, is_pinned=True)
+            client = Etcd(
+                [etcd.start_alone(*_QUICK_ELECTION)], certificates=state.tls, is_pinned=True
+            )
             for _ in range(SNAPSHOT_WRITES):
                 await _write(etcd, client)
             await etcd.stop(RECOVERY_S)  # it completes its snapshots
