@@ -45,27 +45,49 @@ def ask_worker(
     request: Request[AnswerT],
     on_notice: Callable[[Notice], None] | None = None,
     *,
-    patience_s: float = ANSWER_TIMEOUT_S,
+    patience_s: float | None = None,
 ) -> AnswerT:
     """Sends a request and returns the answer. If the worker dies, its successor starts again, with the time left.
 
-    *patience_s*: for a silent worker, and for a successor.
+    *patience_s*: for a silent worker, and for a successor. By default, a request without a timeout waits for the silent
+    worker of a job as long as the job's calls do.
     """
     if isinstance(run, WithoutMount):
         return run.answer(request)
     began_s = time.monotonic()
     timeout_s = getattr(request, "timeout_s", None)
-    for _ in range(round(patience_s / RETRY_DELAY_S)):
+    silence_s = patience_s or ANSWER_TIMEOUT_S
+    is_patient = patience_s is None and timeout_s is None and _has_no_limit(run)
+    for _ in range(round(silence_s / RETRY_DELAY_S)):
         if timeout_s is not None:
             left_s = max(0.0, timeout_s - (time.monotonic() - began_s))
             request = msgspec.structs.replace(request, timeout_s=left_s)
         try:
-            return client.ask(run.control, request, patience_s, on_notice)
+            return client.ask(run.control, request, None if is_patient else silence_s, on_notice)
         except client.ConnectionLost:
             if not run.is_live():
                 raise
         time.sleep(RETRY_DELAY_S)
     raise CkptfsError(f"{run.mountpoint()}: the daemon does not answer; see {run.log}")
+
+
+def _has_no_limit(run: run_dir.RunDir) -> bool:
+    if not run.is_of_job():
+        return False
+    from mount.config import active  # slow to import
+
+    return "give_up_s" not in active.given_keys(run)
+
+
+def ask_within(run: run_dir.RunDir, request: Request[AnswerT], limit_s: float) -> AnswerT:
+    """Like `ask_worker`, but also gives up on a worker that is alive and waits for something else."""
+    end_s = time.monotonic() + limit_s
+
+    def require_time(_: Notice) -> None:
+        if time.monotonic() > end_s:
+            raise CkptfsError(f"{run.mountpoint()}: no answer within {limit_s:.0f} s")
+
+    return ask_worker(run, request, require_time, patience_s=limit_s)
 
 
 def entries(run: run_dir.RunDir, relative: str, *, is_brief: bool = False) -> Iterator[FileReport]:

@@ -77,7 +77,7 @@ class ProgressBar:
         if self._progress is None:
             return
         if total_bytes:
-            self._progress.update(self._task, completed=done_bytes, total=total_bytes)
+            self.fill(done_bytes, total_bytes)
             parts = [f"{size_text(done_bytes)} of {size_text(total_bytes)}", text]
             [task] = self._progress.tasks
             if task.speed and task.time_remaining and task.percentage >= ESTIMATE_PERCENT:
@@ -87,6 +87,11 @@ class ProgressBar:
                 )
             text = ", ".join(filter(None, [*parts, detail]))
         self._progress.update(self._task, text=plain_text(text))
+
+    def fill(self, done_bytes: int, total_bytes: int) -> None:
+        """Moves the bar, and leaves its text alone."""
+        if self._progress is not None and total_bytes:
+            self._progress.update(self._task, completed=done_bytes, total=total_bytes)
 
     def on_notice(self, notice: Notice) -> None:
         """Shows a progress report of the worker."""

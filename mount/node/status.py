@@ -64,7 +64,16 @@ class UploadStatus(TypedDict):
     skipped_bytes: int
     troubles: list[dict[str, Any]]
     trouble_count: int
+    awaits_store: bool
     missing_ram_bytes: int
+
+
+def _awaits_store(node: Node) -> bool:
+    """Returns whether a request of an upload is under way, or another request to the store is late."""
+    store, uploads = node.core.resources.store, node.uploads
+    if store is None or uploads is None:
+        return False
+    return uploads.transfer.caller.limiter.borrowed_tokens > 0 or store.silent_for_s() > 1
 
 
 def upload_status(node: Node, prefix: str = "") -> UploadStatus:
@@ -96,6 +105,7 @@ def upload_status(node: Node, prefix: str = "") -> UploadStatus:
             for each in troubles[:MAX_LISTED]
         ],
         "trouble_count": len(troubles),
+        "awaits_store": _awaits_store(node),
         "missing_ram_bytes": node.core.open_files.pins.given_up_bytes,
     }
 

@@ -31,12 +31,12 @@ class ConnectionLost(CkptfsError):
 def ask(
     path: Path,
     request: Request[AnswerT],
-    silence_s: float = CLIENT_S,
+    silence_s: float | None = CLIENT_S,
     on_notice: Callable[[Notice], None] | None = None,
 ) -> AnswerT:
     """Sends a request to a control socket, and returns the answer. An exception of *on_notice* cancels the command.
 
-    Raises CommandError, ConnectionLost, or CkptfsError if nothing arrives for *silence_s*.
+    Raises CommandError, ConnectionLost, or CkptfsError if nothing arrives for *silence_s* (None: no limit).
     """
     results: list[FileResult] = []
     with contextlib.closing(_replies(path, request, silence_s)) as replies:
@@ -51,7 +51,7 @@ def ask(
 
 
 def _replies(
-    path: Path, request: Request[AnswerT], silence_s: float
+    path: Path, request: Request[AnswerT], silence_s: float | None
 ) -> Generator[AnswerT | Notice]:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:

@@ -31,6 +31,8 @@ LONG_PARTS = {
     "recovery": "cluster/recovery/* cluster/resume/*",
     "replication": "cluster/replication/* cluster/network/* replicator/*",
     "uploads": "cluster/uploads/* fs/upload/* s3/*",
+    "trainer": "deploy/jobs/test_trainer_outlasts_store.py",
+    "job-ends": "deploy/jobs/test_last_upload.py deploy/jobs/test_quorum.py",
     "jobs-1": "deploy/jobs/test_[a-k]*",
     "jobs-2": "deploy/jobs/test_[l-q]*",
     "jobs-3": "deploy/jobs/*",

@@ -178,9 +178,9 @@ async def _until_replicated(node: Node, request: WaitRequest, job: Job) -> WaitA
 
 def _may_be_outdated(node: Node, inos: list[int]) -> bool:
     """Returns whether other nodes have written some of the files, and this node would not learn of their next ones."""
-    metadata = node.require_cluster().names.metadata
+    names = node.require_cluster().names
     writers = (arena_of(attr.version) for attr in filter(None, map(node.core.index.attr, inos)))
-    return metadata.catalog.is_offline and any(arena != metadata.me.arena for arena in writers)
+    return names.lacks_etcd and any(arena != names.metadata.me.arena for arena in writers)
 
 
 async def _inodes_below(node: Node, attr: Attr) -> list[int]:

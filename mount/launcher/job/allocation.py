@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -84,6 +85,12 @@ def restarts_of(environ: Mapping[str, str]) -> int:
     """Returns how often Slurm has requeued the job, also for a step whose nodes come from flags or from mpirun."""
     count = environ.get("SLURM_RESTART_COUNT", "")
     return int(count[:9]) if count.isdecimal() else 0
+
+
+def time_limit_s(environ: Mapping[str, str]) -> float:
+    """Returns when the scheduler ends the job, in seconds since the epoch; infinity if that is unknown."""
+    end = environ.get("SLURM_JOB_END_TIME", "")
+    return float(end) if end.isdecimal() else math.inf
 
 
 def why_ranks_miss_mount(step: JobStep | None, command: Sequence[str]) -> str:

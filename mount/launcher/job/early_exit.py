@@ -9,15 +9,16 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
 from mount.launcher.job import ending
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.last_upload import LastUpload
 from mount.launcher.job.meeting import Stage
 from mount.launcher.job.team import Team
+from mount.launcher.job.upload_wait import NO_QUORUM, UploadWait, awaits_store
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.requests import CheckpointsRequest, DrainRequest, JobEndRequest, StatusRequest
 
@@ -47,9 +48,11 @@ class EarlyExit:
         self._mount = mount
         self._team = team
         self._upload = LastUpload(time.time_ns())
+        self._wait = UploadWait(mount.run, mount.patience.umount_drain_s, team)
         self._began_s = self._looked_s = self._unsafe_s = time.monotonic()
         self._left_before = team.meeting.at(Stage.LEFT) if team else set()
         self._is_stored = not mount.uploads
+        self._written = 0
         self.problem = ""
         self.left: list[UnsavedReport] = []
 
@@ -62,24 +65,26 @@ class EarlyExit:
         may_save_here: bool = False,
     ) -> bool:
         """Takes the next step. Returns whether the node must exit now. *running*: the nodes with a command."""
-        now_s, limit_s = time.monotonic(), self._mount.settings.umount_drain_s
+        now_s, wait = time.monotonic(), self._wait
         waited_s = now_s - self._began_s
         if waited_s < TOGETHER_S or now_s - self._looked_s < LOOK_S:
             return False
         self._looked_s = now_s
         signalled = self._team.meeting.at(Stage.SIGNALLED) if self._team else set()
         may_save = waited_s < SIGNAL_S or may_save_here or running & signalled
-        if is_signalled and may_save and waited_s < limit_s:
+        # a command may also hang after its signal, until this exit makes the launcher end it
+        has_time = wait.standstill.working_s < self._mount.settings.umount_drain_s
+        if is_signalled and may_save and has_time and not wait.is_over():
+            wait.standstill.stuck_s = 0.0
             self._upload = LastUpload(time.time_ns())
             self._is_stored = not self._mount.uploads
             with contextlib.suppress(CkptfsError):
-                ask_worker(self._mount.run, JobEndRequest("hurry"))
+                self._wait.ask(JobEndRequest("hurry"))
             return False
-        if self._team and self._team.has_lost_etcd(is_signalled=is_signalled):
-            self.problem = ending.NO_QUORUM
+        if self._team and self._team.has_lost_etcd:
+            self.problem = NO_QUORUM
             return True
-        if is_restarting:
-            limit_s = min(limit_s, ending.REPLICAS_S)
+        limit_s = ending.REPLICAS_S if is_restarting else math.inf
         try:
             if not (self._has_replicas() if is_restarting else self._has_stored()):
                 self._unsafe_s = now_s
@@ -92,9 +97,11 @@ class EarlyExit:
                 limit_s = min(limit_s, self._writers_s)
         except CkptfsError as error:
             self.problem = f"cannot upload the remaining files: {error}"
-        if waited_s > limit_s and not self._stays:
+            self._upload.note_pause(time.monotonic())
+        is_over = wait.is_over() or wait.standstill.working_s > limit_s
+        if is_over and not self._stays:
             ending.drain_once(self._mount.run)  # a failing store must not cost the others a file
-        return waited_s > limit_s
+        return is_over
 
     def _is_first(self) -> bool:
         if self._team is None or self._stays:
@@ -105,23 +112,28 @@ class EarlyExit:
 
     def _has_replicas(self) -> bool:
         self.problem = "files lack their replicas"
-        self.left = ask_worker(self._mount.run, JobEndRequest("list_unreplicated")).unsaved
+        self.left = self._wait.ask(JobEndRequest("list_unreplicated")).unsaved
         return not self.left
 
     def _has_stored(self) -> bool:
         if not self._is_stored:
             run, self.problem = self._mount.run, "the last save is not uploaded"
-            ask_worker(run, JobEndRequest("hurry"))
-            series = ask_worker(run, CheckpointsRequest(b"", ending.DRAIN_S, with_tiers=True)).kept
-            self.left = list(ending.unsaved(run))
-            uploads = ask_worker(run, StatusRequest()).status["durable"]
+            self._wait.ask(JobEndRequest("hurry"))
+            facts = self._wait.ask(CheckpointsRequest(b"", ending.DRAIN_S, with_tiers=True))
+            self.left = list(ending.unsaved(run, self._wait))
+            uploads = self._wait.ask(StatusRequest()).status["durable"]
             running = [upload["key"] for upload in (*uploads["uploading"], *uploads["troubles"])]
+            written, self._written = self._written, uploads["written_bytes"] + uploads["sent_bytes"]
+            is_paused = awaits_store(uploads) and written == self._written
+            is_paused |= time.monotonic() - self._looked_s > SIGNAL_S  # the answers were late
+            if is_paused or (self._team and self._team.paused) or not uploads.get("is_known", True):
+                self._upload.note_pause(time.monotonic())
             self._is_stored = uploads.get("is_known", True) and self._upload.is_done(
-                self.left, series, running, time.monotonic()
+                self.left, facts.kept, running, time.monotonic()
             )
         return self._is_stored
 
     def _has_handed_over(self) -> bool:
         self.problem = "files exist only on this node"
-        self.left = ask_worker(self._mount.run, DrainRequest(ending.DRAIN_S, confirm=True)).unsaved
+        self.left = self._wait.ask(DrainRequest(ending.DRAIN_S, confirm=True)).unsaved
         return not self.left

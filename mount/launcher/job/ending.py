@@ -8,19 +8,33 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.calls import ask_worker
+from mount.cli.calls import ask_within, ask_worker
+from mount.cli.output import say_error
+from mount.cli.progress import ProgressBar
 from mount.config import active
+from mount.config.patience import patience_of
 from mount.launcher.job import monitors
 from mount.launcher.job.places import has_etcd_data, remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
+from mount.launcher.job.upload_wait import NO_QUORUM, TITLE, OtherNodes, UploadWait
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.requests import CheckpointsRequest, DrainRequest, JobEndRequest, UnsavedRequest
+from mount.protocol.client import CLIENT_S
+from mount.protocol.requests import (
+    CheckpointsRequest,
+    DrainRequest,
+    JobEndRequest,
+    NodesRequest,
+    UnsavedRequest,
+)
+from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.run_dir import RunDir
 
 DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
@@ -28,72 +42,88 @@ WRITERS_S = 10.0  # for child processes of the command that still have files ope
 MONITORS_S = 10.0  # then for all nodes to end them (mount.launcher.job.monitors)
 POLL_S = 0.1
 REPLICAS_S = 60.0  # other nodes may have no room for them
-NO_QUORUM = "the job's etcd has lost its quorum"
 EXIT_S = 30.0  # for the supervisor, which may have to hand its member of etcd over
 
 
 def drain_once(run: RunDir) -> None:
     """Ends the delays of rules, and uploads for a short time. A node also tells the others that it leaves."""
     with contextlib.suppress(CkptfsError):
-        ask_worker(run, DrainRequest(DRAIN_S))
+        ask_within(run, DrainRequest(DRAIN_S), DRAIN_S + CLIENT_S)
 
 
-def await_replicas(run: RunDir, timeout_s: float, is_wanted: Callable[[], bool]) -> int:
+@contextlib.contextmanager
+def exit_at_unheard_ctrl_c() -> Iterator[None]:
+    """Ends this process if no wait takes a Ctrl-C, because a call to the store hangs. `main` then takes over."""
+    done = threading.Event()
+
+    def watch() -> None:
+        was_pending = False
+        while not done.wait(DRAIN_S):
+            if was_pending and is_interrupted(0):
+                say_error("interrupted; the upload goes on in the background while the job lasts")
+                os._exit(EXIT_NOT_DURABLE)
+            was_pending = signal.SIGINT in signal.sigpending()
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
+
+
+def await_replicas(wait: UploadWait, is_wanted: Callable[[], bool]) -> int:
     """Waits until this node's closed files have their replicas. Returns the number of those that do not."""
-    deadline_s, left = time.monotonic() + timeout_s, 0
-    with contextlib.suppress(CkptfsError):
-        while left := ask_worker(run, JobEndRequest("list_unreplicated")).unsaved_count:
-            if time.monotonic() > deadline_s or not is_wanted() or is_interrupted(POLL_S):
-                break
-    return left
+    left = 0
+    while True:
+        with contextlib.suppress(CkptfsError):
+            if not (left := wait.ask(JobEndRequest("list_unreplicated")).unsaved_count):
+                return 0
+        if wait.is_over() or wait.standstill.working_s > REPLICAS_S or not is_wanted():
+            return left
+        time.sleep(POLL_S)
 
 
 def upload_rest(
-    run: RunDir, timeout_s: float, has_lost_etcd: Callable[[], bool] = lambda: False
+    run: RunDir, timeout_s: float, team: OtherNodes | None = None
 ) -> list[UnsavedReport]:
     """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
-    with monitors.ended_after(run, WRITERS_S):
-        return _upload(run, timeout_s, has_lost_etcd)
+    is_quiet = team is not None and not team.speaks
+    with monitors.ended_after(run, WRITERS_S), ProgressBar(TITLE, quiet=is_quiet) as bar:
+        return _upload(run, UploadWait(run, timeout_s, team, bar), team)
 
 
-def _upload(
-    run: RunDir, timeout_s: float, has_lost_etcd: Callable[[], bool]
-) -> list[UnsavedReport]:
-    began_s = time.monotonic()
-    drain_once(run)
-    with contextlib.suppress(
-        CkptfsError
-    ):  # waits for a recovery, whose changes the store needs too
-        ask_worker(run, CheckpointsRequest(b"", timeout_s))
+def _upload(run: RunDir, wait: UploadWait, team: OtherNodes | None) -> list[UnsavedReport]:
+    left: list[UnsavedReport] = []
     while True:
-        left: list[UnsavedReport] = []
         problem = None
         try:
-            if next(unsaved(run), None) is not None:
-                drain_once(run)
-                left = list(unsaved(run))
-            if not left:
-                ask_worker(run, DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
-                if not (left := list(unsaved(run))):
+            wait.ask(DrainRequest(DRAIN_S))
+            if not (left := list(unsaved(run, wait))):
+                # waits for a recovery, whose changes the store needs too
+                wait.ask(CheckpointsRequest(b""))
+                answer = wait.ask(DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
+                left = list(unsaved(run, wait))
+                if not (left or (answer.timed_out and wait.is_delayed())):
                     return []
         except CkptfsError as error:
             if not run.is_live():
                 raise CkptfsError(f"the mount has ended early; see {run.log}") from error
             problem = error
-        if has_lost_etcd():
+        if team is not None and team.has_lost_etcd:
             raise CkptfsError(NO_QUORUM)
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
-        limit_s = min(timeout_s, WRITERS_S + MONITORS_S) if is_only_open else timeout_s
-        if time.monotonic() - began_s > limit_s or is_interrupted(POLL_S):
+        is_only_open &= problem is None
+        if wait.is_over() or (is_only_open and wait.standstill.working_s > WRITERS_S + MONITORS_S):
             if problem is not None:
                 raise problem
             return left
+        time.sleep(POLL_S)
 
 
-def unsaved(run: RunDir) -> Iterator[UnsavedReport]:
+def unsaved(run: RunDir, wait: UploadWait | None = None) -> Iterator[UnsavedReport]:
     request = UnsavedRequest()
     while True:
-        answer = ask_worker(run, request)
+        answer = ask_worker(run, request) if wait is None else wait.ask(request)
         yield from (report for report in answer.unsaved if report.state != "skipped")
         if not answer.next_cookie:
             return
@@ -154,14 +184,31 @@ def _is_uploaded(run: RunDir) -> bool:
     return pending is None or not pending.unsaved
 
 
+def _drain_orphan(run: RunDir, wait: UploadWait) -> None:
+    """Passes this node's files on to the store, or to the nodes that stay."""
+    while True:
+        with contextlib.suppress(CkptfsError):
+            answer = ask_within(run, DrainRequest(CLIENT_S), EXIT_S)
+            states = {report.state for report in answer.unsaved}
+            if not answer.timed_out or states == {"writing"}:
+                return
+        with contextlib.suppress(CkptfsError):
+            nodes = ask_within(run, NodesRequest(), CLIENT_S).status
+            if nodes.get("lost_nodes") and nodes["etcd"] == "unreachable":
+                return  # only `ckptfs run` recovers a quorum
+        if wait.is_over():
+            return
+        time.sleep(POLL_S)
+
+
 def main() -> int:
     """Ends the mount that the first argument names, after `ckptfs run` was killed."""
     run = RunDir(sys.argv[1])
     try:
         settings = active.read(run).settings
         if run.is_live() and (settings.durable or settings.cluster):
-            with contextlib.suppress(CkptfsError):
-                ask_worker(run, DrainRequest())
+            patience = patience_of(settings, active.given_keys(run), is_job=True)
+            _drain_orphan(run, UploadWait(run, patience.umount_drain_s))
         unmount(run)
         erase_if_uploaded(run)
     except CkptfsError:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from fs.errors import CkptfsError
 from fs.storage.base import ObjectStore
-from mount.cli.calls import ask_worker
+from mount.cli.calls import ask_within
 from mount.cli.output import count_text, say_error, say_some, say_warnings
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
@@ -32,7 +32,9 @@ from mount.launcher.job.presence import StartPresence
 from mount.launcher.job.relay import Relay
 from mount.launcher.job.team import MARGIN_S, Team
 from mount.launcher.job.turns import Phase
+from mount.launcher.job.upload_wait import UploadWait
 from mount.protocol.answers import UnsavedReport
+from mount.protocol.client import CLIENT_S
 from mount.protocol.requests import JobEndRequest
 from mount.system.exit_status import EXIT_NOT_DURABLE
 
@@ -89,6 +91,10 @@ class JobEnd:
 
     def run(self, presence: StartPresence) -> int:
         """Returns the exit status of `ckptfs run`."""
+        with ending.exit_at_unheard_ctrl_c():
+            return self._end(presence)
+
+    def _end(self, presence: StartPresence) -> int:
         mount, team, status = self._mount, self._team, self._command.status
         if status or team is None:
             presence.note_signal(time.monotonic())  # the job is likely to end
@@ -109,6 +115,8 @@ class JobEnd:
             is_unwritten = meeting.at(Stage.UNWRITTEN) == meeting.nodes
             is_restarting = self._is_restarting() and team.present <= meeting.at(Stage.RESTARTING)
             has_failed |= bool(team.present & meeting.at(Stage.FAILED))
+        if team is not None and team.is_dropped:
+            return self._exit_dropped()
         presence.enter(Phase.UPLOADING)
         if mount.is_deleted():
             say_error(mount.run.deleted_text())
@@ -139,10 +147,18 @@ class JobEnd:
                     early = EarlyExit(mount, team, writers_s=ending.WRITERS_S + ending.MONITORS_S)
                     stack.enter_context(monitors.ended_after(mount.run, ending.WRITERS_S))
                 if early.is_due(running, is_restarting=is_restarting, is_signalled=is_signalled):
+                    if team.is_dropped:
+                        break
                     team.meeting.refresh()
                     if team.behind(Stage.ENDED) and (status or team.has_outlived_step()):
                         return self._exit_early(early, is_restarting=is_restarting)
         return None
+
+    def _exit_dropped(self) -> int:
+        self._relay.finish(has_failed=False, is_hurried=True)
+        say_error(f"{self._mount.path}: files that no other node has stay in this node's RAM")
+        self._close(erase=False, releases=False, halts=True)
+        return EXIT_NOT_DURABLE
 
     def _upload_command(self) -> str:
         return upload_command(self._mount, self._team)
@@ -185,8 +201,10 @@ class JobEnd:
         # New copies would wait for the lease of a dead node. And no node takes any after the launcher's signal.
         is_intact = team is None or not (team.gone or self._signal_age_s() < NOTICE_S)
         if team is not None and is_intact:
-            timeout_s = min(mount.settings.umount_drain_s, ending.REPLICAS_S)
-            left = ending.await_replicas(mount.run, timeout_s, self._is_restarting)
+            wait = UploadWait(mount.run, mount.patience.umount_drain_s, team)
+            left = ending.await_replicas(
+                wait, lambda: self._is_restarting() and not team.has_losses
+            )
             if not self._is_restarting():
                 return False
             if left:
@@ -208,6 +226,8 @@ class JobEnd:
                 problem = f"{count_text(len(left), 'change', 'is')} not uploaded"
         except CkptfsError as error:
             problem = f"cannot upload the remaining files: {error}"
+        if team is not None and team.is_dropped:
+            return self._exit_dropped()
         self._relay.finish(has_failed=bool(problem), is_uploaded=not problem)
         if problem:
             self._say_problem(problem, left)
@@ -223,22 +243,23 @@ class JobEnd:
             say_error(summary.restart_line(mount.run, self._upload_command()))
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
         releases = not problem or is_only_open
+        if mount.claim is not None:
+            mount.claim.is_unwritten = is_unwritten
         self._end_together(erase=not (problem or keeps), releases=releases, halts_alone=keeps)
         if costs:
             say_error(costs)
         return EXIT_NOT_DURABLE if problem else self._command.status
 
     def _upload_rest(self) -> list[UnsavedReport]:
-        run, timeout_s = self._mount.run, self._mount.settings.umount_drain_s
+        run, timeout_s = self._mount.run, self._mount.patience.umount_drain_s
         if (team := self._team) is None:
             return ending.upload_rest(run, timeout_s)
         with contextlib.suppress(CkptfsError):
-            ask_worker(run, JobEndRequest("hurry"))
+            ask_within(run, JobEndRequest("hurry"), CLIENT_S)
         ending.drain_once(run)
-        team.reach(Stage.DRAINING, MARGIN_S)  # then no node stays, and the last save is finished
-        return ending.upload_rest(
-            run, timeout_s, lambda: team.has_lost_etcd(is_signalled=self._signal_age_s() < NOTICE_S)
-        )
+        # then no node stays, and the last save is finished
+        team.reach(Stage.DRAINING, timeout_s if math.isinf(timeout_s) else MARGIN_S)
+        return ending.upload_rest(run, timeout_s, team)
 
     def _say_problem(self, problem: str, left: list[UnsavedReport]) -> None:
         mount, fate = self._mount, "the files stay in RAM"
@@ -253,7 +274,7 @@ class JobEnd:
         """Waits until no node needs this one, and unmounts."""
         mount, team, halts = self._mount, self._team, halts_alone
         if team is not None:
-            halts = team.reach(Stage.UPLOADED, mount.settings.umount_drain_s + MARGIN_S)
+            halts = team.reach(Stage.UPLOADED, mount.patience.umount_drain_s + MARGIN_S)
         self._close(erase=erase, releases=releases, halts=halts)
         # A released claim shows the end of a job, but names no lost node.
         if team is not None and halts and (team.gone or not releases):

@@ -32,6 +32,15 @@ class LastUpload:
         self._sent: set[str] = set()
         self._busy_s: float | None = None
         self._saved_s: float | None = None
+        self._looked_s = 0.0
+
+    def note_pause(self, now_s: float) -> None:
+        """Notes that the store or a node is silent. The time since the last look then ends no wait."""
+        paused_s, self._looked_s = now_s - self._looked_s, now_s
+        if self._busy_s is not None:
+            self._busy_s += paused_s
+        if self._saved_s is not None:
+            self._saved_s += paused_s
 
     def is_done(
         self,
@@ -41,6 +50,7 @@ class LastUpload:
         now_s: float,
     ) -> bool:
         """*running*: the keys of the uploads that are under way, or fail."""
+        self._looked_s = now_s
         owed = [change for change in unsaved if change.since_ns <= self._until_ns]
         files = [change for change in owed if not is_log(change.key)]
         if not self._has_saves(files, series, running, now_s):

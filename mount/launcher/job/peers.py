@@ -13,8 +13,10 @@ from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
-from mount.protocol.requests import NodesRequest
+from mount.cli.calls import ask_within
+from mount.launcher.job.processes import was_told_to_stop
+from mount.protocol.client import CLIENT_S
+from mount.protocol.requests import JobEndRequest, NodesRequest
 from mount.system.run_dir import RunDir
 
 POLL_S = 1.0
@@ -22,12 +24,20 @@ LOOKS_PER_S = 20  # of all nodes together: each look reads from etcd
 
 
 class JobPeers:
-    """The members of the cluster of *run*, as of the last look at which etcd has answered."""
+    """The members of the cluster of *run*, as of the last look at which etcd has answered.
+
+    `paused`: members without a heartbeat. `lost`: nodes that the worker has proved dead, also without etcd.
+    `refusing`: nodes whose port has refused the last connection.
+    """
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
         self.members: set[str] = set()
         self.leaving: set[str] = set()
+        self.paused: set[str] = set()
+        self.lost: set[str] = set()
+        self.refusing: set[str] = set()
+        self._gives_up = False
         self._addresses: dict[str, str] = {}
         self._seen_s: dict[str, float] = {}
         self._answered_s = self._looked_s = time.monotonic()
@@ -40,8 +50,14 @@ class JobPeers:
             self._looked_s = time.monotonic()
             stop.wait(max(POLL_S, len(self.members) / LOOKS_PER_S))
 
+    def give_up_silent(self) -> None:
+        """Notes that the job has failed here. From now on, a node whose kernel does not answer is dead."""
+        self._gives_up = True
+
     def _look(self) -> None:
-        status = ask_worker(self._run, NodesRequest()).status
+        status = ask_within(self._run, NodesRequest(), CLIENT_S).status
+        self.lost = set(status["lost_nodes"])
+        self.paused = set(status["silent_nodes"]) - self.lost
         nodes = status["nodes"]
         self._addresses |= {name: node["address"] for name, node in nodes.items()}
         if status["dead"] is not None:  # etcd has answered
@@ -49,6 +65,8 @@ class JobPeers:
             self.leaving = {name for name, node in nodes.items() if node["leaving"]}
             self._answered_s = time.monotonic()
             self.note_seen(nodes)
+        if self._gives_up or was_told_to_stop():  # each time, as the worker may be a new one
+            ask_within(self._run, JobEndRequest("give_up_silent"), CLIENT_S)
 
     def note_seen(self, nodes: Collection[str]) -> None:
         self._seen_s |= dict.fromkeys(nodes, time.monotonic())
@@ -63,13 +81,23 @@ class JobPeers:
         """Returns the time since a node was last seen as a member."""
         return time.monotonic() - self._seen_s.get(node, -math.inf)
 
-    def silent(self, nodes: Collection[str]) -> set[str]:
+    def dead(self, nodes: set[str]) -> set[str]:
+        """Returns the nodes that are proved dead. Call it while etcd is silent."""
+        from replicator.probes import DEAD_AFTER_S  # slow to import
+
+        # This is sooner than the worker. But the knocks of a long pause would fill the backlog of a port.
+        is_new = self.outage_s < DEAD_AFTER_S
+        self.silent(nodes if is_new else nodes - (self.members - self.lost), POLL_S / 4)
+        return nodes & (self.lost | self.refusing)
+
+    def silent(self, nodes: Collection[str], timeout_s: float = 2 * POLL_S) -> set[str]:
         """Returns the nodes whose port takes no connection. A hanging command or a busy worker does not cause that."""
         from replicator.probes import AT_ONCE, Knock, knock  # slow to import
 
         known = [node for node in nodes if node in self._addresses][:AT_ONCE]
         with ThreadPoolExecutor(AT_ONCE) as pool:
-            knocks = zip(
-                known, pool.map(knock, map(self._addresses.__getitem__, known)), strict=True
-            )
-            return {node for node, result in knocks if result in (Knock.SILENT, Knock.REFUSED)}
+            results = pool.map(lambda node: knock(self._addresses[node], timeout_s), known)
+            knocks = dict(zip(known, results, strict=True))
+        refusing = {node for node in known if knocks[node] is Knock.REFUSED}
+        self.refusing = self.refusing.difference(known) | refusing
+        return refusing | {node for node in known if knocks[node] is Knock.SILENT}

@@ -68,12 +68,16 @@ class TaskCommands:
         """Returns the status of the first failure, or 0, once all commands have ended. None: one still runs."""
         group, team = self._group, self._team
         self._start_new()
+        if group.status and team is not None:
+            team.give_up_silent()
         if group.status and self._options.kill_on_bad_exit and not self._is_stopping:
             if self._running() and math.isinf(self.signalled_s):
                 say_error("the command of a task has failed; stopping the others")
             self.terminate()
             if team is not None:
                 team.fail()
+        elif team is not None and team.is_dropped:
+            self.terminate()
         elif self._is_stopping:
             group.terminate()  # a task may have come late
         # a late task could not form the cluster again

@@ -1,6 +1,8 @@
 """Follows the other nodes of a job step, and waits for them at its end.
 
-Invariant: no wait is for a node that has left or is dead.
+Invariants:
+- No wait is for a node that has left or is dead.
+- A pause makes no node count as dead, unless the user has set `lease_s`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from mount.launcher.job.late_join import LateAdmission, join_running
 from mount.launcher.job.meeting import NOTICE_S, Meeting, Stage, WaitNotice, listed, pauses
 from mount.launcher.job.peers import JobPeers
 from mount.launcher.job.processes import is_interrupted
+from mount.launcher.job.quorum import DROPPED, QuorumWatch
 from mount.launcher.job.team_start import TeamStart
 
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive
@@ -25,13 +28,18 @@ FEW_NODES = 4
 
 
 class Team:
-    """This node's part in the cluster of a job step. `gone`: the nodes that it has found dead."""
+    """This node's part in the cluster of a job step. `gone`: the nodes that it has found dead.
+
+    `is_interrupted`: Ctrl-C has ended a wait, so this node waits for no other any more.
+    """
 
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
         self.meeting = meeting
         self.gone: set[str] = set()
         self._mount = mount
         self._peers = JobPeers(mount.run)
+        self._quorum = QuorumWatch(meeting, mount, self._peers)
+        self.is_interrupted = False
         self._stop = threading.Event()
         self._missing_since_s: dict[str, float] = {}
         self._is_signalled = False
@@ -49,13 +57,19 @@ class Team:
         """Call it after the start of the command: a process with threads must not fork."""
         self._peers.note_seen(self.meeting.at(Stage.MOUNTED))
         threading.Thread(target=self._peers.watch, args=[self._stop], daemon=True).start()
+        threading.Thread(target=self._quorum.watch, args=[self._stop], daemon=True).start()
         if self.meeting.step.takes_latecomers or self.meeting.step.job_nodes:
             admission = LateAdmission(self.meeting, self._mount.run, self._peers)
             threading.Thread(target=admission.watch, args=[self._stop], daemon=True).start()
 
     def fail(self) -> None:
         """Tells the others that this node could not start, or that its command has failed."""
+        self.give_up_silent()
         self.meeting.mark(Stage.FAILED)
+
+    def give_up_silent(self) -> None:
+        """Notes that a command has failed here. A silent node is its likely cause."""
+        self._peers.give_up_silent()
 
     def note_signal(self) -> None:
         """Tells the others that this node's command may be making its last save. Does not wait for the store."""
@@ -96,11 +110,25 @@ class Team:
         nodes = self.meeting.at(Stage.RESTARTING) & self.meeting.at(Stage.LEFT)
         return any(self._peers.unseen_s(node) < within_s for node in nodes)
 
-    def has_lost_etcd(self, *, is_signalled: bool) -> bool:
-        """Returns whether etcd is unlikely to answer again. No file is uploaded without it."""
-        # Slurm's SIGTERM also ends etcd, which then starts again
-        leases = 1 if self.gone and not is_signalled else OUTAGE_LEASES
-        return self._peers.outage_s > leases * self._mount.settings.lease_s
+    @property
+    def paused(self) -> set[str]:
+        """The nodes that are silent, but not known to be dead."""
+        return self._peers.paused
+
+    @property
+    def has_losses(self) -> bool:
+        return bool(self.gone or self._peers.lost)
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the job goes on without this node (mount.launcher.job.quorum)."""
+        return self._quorum.is_dropped
+
+    @property
+    def has_lost_etcd(self) -> bool:
+        """Whether etcd will not answer again. No file is uploaded without it."""
+        limit_s = OUTAGE_LEASES * self._mount.patience.lease_s
+        return self._quorum.is_lost or self._peers.outage_s > limit_s
 
     def reach(self, stage: Stage, timeout_s: float) -> bool:
         """Marks a stage, and waits for the others. Returns whether they have all marked it."""
@@ -114,9 +142,12 @@ class Team:
         meeting.mark(stage)
         knock_s = time.monotonic() + FIRST_KNOCK_S
         for pause_s in pauses(timeout_s):
-            if not self.behind(stage) or not self._mount.run.is_live() or is_interrupted(pause_s):
+            if not self.behind(stage) or not self._mount.run.is_live() or self.is_interrupted:
                 return
+            self.is_interrupted = is_interrupted(pause_s)
+            lost = self._peers.lost  # first: a node marks its last stage, and then stops
             meeting.refresh()
+            self.gone |= self.behind(stage) & (lost | meeting.posted(DROPPED))
             self._note_missing(self.behind(stage))
             if time.monotonic() > knock_s:
                 self._note_silent(self.behind(stage))
@@ -139,7 +170,10 @@ class Team:
     def _note_missing(self, nodes: set[str]) -> None:
         members, limit_s = self._peers.members, self._mount.settings.lease_s
         if self._peers.outage_s or not members:
-            members, limit_s = set(), OUTAGE_LEASES * limit_s
+            members, limit_s = set(), OUTAGE_LEASES * self._mount.patience.lease_s
+        if math.isinf(limit_s):  # without etcd, only nodes that were missing before can be gone
+            nodes = nodes - self._peers.members if self.has_lost_etcd else set()
+            limit_s = 0.0
         now_s, before = time.monotonic(), self._missing_since_s
         self._missing_since_s = {
             node: before.get(node, now_s - self._absence_s(node)) for node in nodes - members

@@ -57,7 +57,7 @@ class Account:
         for name in ("store", "mnt"):
             os.chown(base / name, UID, UID)
 
-    def run(self, line, job="", status=0, shm="50%"):
+    def run(self, line, job="", status=0, shm="50%", limit_s=PROGRAM_S):
         """Runs a line of the shell in the store, and returns the output. $JOB runs the script *job*."""
         (self.base / "job").write_text(job)
         machine = f"""{DROP_OTHER_MOUNTS}; mount -t tmpfs -o size={shm} none /dev/shm; mount -t tmpfs none /run
@@ -75,7 +75,7 @@ class Account:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PROGRAM_S,
+            timeout=limit_s,
             check=False,
         )
         assert done.returncode == status, done.stdout

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import signal
 import sys
-from functools import partial
 
 import pytest
 
@@ -36,10 +35,8 @@ RESTART = "--restart-follows"
 
 
 @pytest.fixture
-def site(site, monkeypatch):
+def site(site):
     site.config.write_text(HOURLY)
-    # the default, which other tests shorten: no wait may end by this limit
-    monkeypatch.setattr(site, "start", partial(site.start, CKPTFS_UMOUNT_DRAIN_S=300))
     return site
 
 
@@ -119,8 +116,11 @@ def test_preempted_node_waits_for_the_last_save_of_another(site):
 @with_etcd
 @pytest.mark.long
 def test_node_without_a_quorum_leaves_the_upload_to_a_new_job(site):
+    """Its etcd cannot start again, so the recovery of the quorum fails."""
     a, b = site.start_step({"a": TWO_SAVES + "await dead; exit 9", "b": "await never"})
     wait_until((site.base / "saved").exists, "the save")
+    (log := next(a.node.run_dir.rglob("etcd.log"))).unlink()
+    log.mkdir()
     b.kill_all()
     site.flag("dead")
     assert a.wait() == 6
