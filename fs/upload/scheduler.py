@@ -83,10 +83,15 @@ class Schedule:
         if not saved and not self._rules:
             return
         with self._index.transaction():
-            for key in saved:
+            # a newly elected node finds the waiting saves in any order
+            for key in sorted(saved, key=self._changed_ns):
                 self._note_saved(key, now_ns)
             for name in list(self._rules):
                 self._review_series(name, now_ns)
+
+    def _changed_ns(self, key: str) -> int:
+        change = self.differences.at(key)
+        return change.new.attr.ctime_ns if change and change.new else 0
 
     def _note_saved(self, key: str, now_ns: int) -> None:
         """Adds the checkpoint of a saved file to its series."""
