@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_within
-from mount.launcher.job.processes import was_told_to_stop
 from mount.protocol.client import CLIENT_S
 from mount.protocol.requests import JobEndRequest, NodesRequest
 from mount.system.run_dir import RunDir
@@ -65,7 +64,7 @@ class JobPeers:
             self.leaving = {name for name, node in nodes.items() if node["leaving"]}
             self._answered_s = time.monotonic()
             self.note_seen(nodes)
-        if self._gives_up or was_told_to_stop():  # each time, as the worker may be a new one
+        if self._gives_up:  # each time, as the worker may be a new one
             ask_within(self._run, JobEndRequest("give_up_silent"), CLIENT_S)
 
     def note_seen(self, nodes: Collection[str]) -> None:
@@ -81,10 +80,12 @@ class JobPeers:
         """Returns the time since a node was last seen as a member."""
         return time.monotonic() - self._seen_s.get(node, -math.inf)
 
-    def dead(self, nodes: set[str]) -> set[str]:
-        """Returns the nodes that are proved dead. Call it while etcd is silent."""
+    def dead(self, nodes: set[str], lease_s: float) -> set[str]:
+        """Returns the nodes that are proved dead. Call it while etcd is silent. *lease_s*: may be infinite."""
         from replicator.probes import DEAD_AFTER_S  # slow to import
 
+        if self.outage_s > lease_s:
+            return self.silent(nodes)
         # This is sooner than the worker. But the knocks of a long pause would fill the backlog of a port.
         is_new = self.outage_s < DEAD_AFTER_S
         self.silent(nodes if is_new else nodes - (self.members - self.lost), POLL_S / 4)

@@ -99,8 +99,8 @@ class QuorumWatch:
             meeting.refresh()
         if not self._mount.run.is_live() or self._is_finished():
             return
-        if meeting.posted(DROPPED) & peers.members - {meeting.node}:
-            peers.give_up_silent()  # or the worker would wait for that node for ever
+        if self._has_gone_on_without_silent():
+            peers.give_up_silent()
         if meeting.node in meeting.posted(DROPPED):
             self._stand_down()
         elif peers.outage_s:
@@ -115,6 +115,18 @@ class QuorumWatch:
         meeting = self._meeting
         return meeting.nodes - {meeting.node} - meeting.at(Stage.LEFT) - meeting.posted(DROPPED)
 
+    def _has_gone_on_without_silent(self) -> bool:
+        """Returns whether a node that is only silent was dropped, or the scheduler has sent its replacement."""
+        meeting, peers, silent = self._meeting, self._peers, self._peers.paused
+        if peers.outage_s > self._mount.settings.lease_s:
+            silent = peers.members - peers.lost - {meeting.node}
+        is_full = meeting.step.takes_latecomers and len(peers.members) >= meeting.step.most_nodes
+        is_replaced = silent and is_full and meeting.posted("late") - meeting.nodes
+        return bool(is_replaced or peers.paused & meeting.posted(DROPPED))
+
+    def _are_dead(self, nodes: set[str]) -> bool:
+        return bool(nodes) and self._peers.dead(nodes, self._mount.patience.lease_s) == nodes
+
     def _is_finished(self) -> bool:
         """Returns whether no node needs etcd any more. Then all stop their daemons."""
         needing = {self._meeting.node, *self._others()} - self._meeting.at(Stage.UPLOADED)
@@ -122,12 +134,9 @@ class QuorumWatch:
 
     def _look_without_etcd(self) -> None:
         meeting, peers = self._meeting, self._peers
-        is_full = len(self._others()) + 1 >= meeting.step.most_nodes
-        if is_full and meeting.step.takes_latecomers and meeting.posted("late") - meeting.nodes:
-            peers.give_up_silent()  # the scheduler has replaced a node
         # a node may have joined and died between two rounds of the agent
         rivals = self._voters - {meeting.node} or self._others()
-        if not rivals or peers.dead(rivals) != rivals or self._has_quorum():
+        if not self._are_dead(rivals) or self._has_quorum():
             self._withdraw()
         elif meeting.node not in self._voters:
             self.is_lost = True
@@ -160,6 +169,7 @@ class QuorumWatch:
         if len(self._meeting.nodes) <= 2 or others <= self._peers.refusing:
             return True
         self._locked_looks += 1  # not the time, which also passes while the store hangs
+        # with its request to etcd, a look takes more than two polls
         return self._locked_looks * 2 * POLL_S > self._mount.settings.lease_s
 
     def _has_quorum(self) -> bool:
@@ -181,7 +191,7 @@ class QuorumWatch:
         from mount.daemon.bootstrap import administration, state_dir  # slow to import
 
         # the other side may have returned while a call to the store was hanging
-        if self._peers.dead(rivals) != rivals or not self._drop(rivals):
+        if not self._are_dead(rivals) or not self._drop(rivals):
             return
         lost = listed("node", sorted(rivals))
         say_warnings(

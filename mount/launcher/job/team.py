@@ -15,10 +15,11 @@ from collections.abc import Iterator
 from mount.launcher.job.ending import drain_once
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.late_join import LateAdmission, join_running
-from mount.launcher.job.meeting import NOTICE_S, Meeting, Stage, WaitNotice, listed, pauses
+from mount.launcher.job.meeting import Meeting, Stage, listed, pauses
 from mount.launcher.job.peers import JobPeers
 from mount.launcher.job.processes import is_interrupted
 from mount.launcher.job.quorum import DROPPED, QuorumWatch
+from mount.launcher.job.start_waits import NOTICE_S, WaitNotice
 from mount.launcher.job.team_start import TeamStart
 
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive

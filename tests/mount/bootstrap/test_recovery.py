@@ -51,12 +51,13 @@ def test_new_members_get_the_recovered_database(member):
 
 
 def test_a_member_with_other_data_gets_no_vote(member, monkeypatch):
-    """The state after a recovery that was interrupted before its snapshot, or made by release 0.2.0."""
+    """The state after a recovery by release 0.2.0, which neither committed the log nor took a snapshot."""
 
     async def main():
         b = await survivor_of_power_loss(member)
         with monkeypatch.context() as patch:
             start = b.etcd._start
+            patch.setattr(recovery.RaftLog, "commit", lambda log: None)
             patch.setattr(b.etcd, "_start", lambda *given: start(*given, "--snapshot-count=9999"))
             await recovery.recover(b.state, b.etcd)
         if not (await b.roster.status(b.address))["version"].startswith("3.4."):
