@@ -353,6 +353,17 @@ class SuspendedRequests:
         return [self._path(unique).read_bytes() for unique in sorted(self._saved)]
 
 
+def may_lose_write(directory: Path) -> bool:
+    """Returns whether the worker's death could fail a write, on a kernel that cannot resend it."""
+    try:
+        if shutil.disk_usage(directory).free < DATABASE_RESERVE_BYTES + READ_BUFFER_BYTES:
+            return True
+        sizes = [path.stat().st_size for path in directory.glob("suspended.*")]
+    except OSError:
+        return False
+    return REQUEST_HEADER_BYTES in sizes  # only its number is saved
+
+
 def abandon_requests(directory: Path) -> set[int]:
     """Returns the requests that dead workers have read and not answered. Call it only while no worker runs.
 

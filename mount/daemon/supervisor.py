@@ -9,7 +9,9 @@ Invariants:
   requests that are still open (fs.fuse.session), so applications see no error.
 - A worker whose event loop hangs is killed. If no worker starts for some time, requests fail with EIO instead of
   hanging forever.
-- With `ckptfs csi`, the mount survives the supervisor too (mount.daemon.supervision.store_link).
+- With `ckptfs csi`, the mount survives the supervisor too (mount.daemon.supervision.store_link). So does that of a
+  job (mount.daemon.supervision.standby).
+- A job's supervisor obeys no signal of the scheduler, and gives a worker any time to start.
 - The port for other nodes stays open between two workers, so a refused connection shows that the mount has ended.
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
 - On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
@@ -24,6 +26,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import os
 import resource
 import select
@@ -33,12 +36,14 @@ import time
 from pathlib import Path
 from typing import Any
 
+from fs.fuse.takeover import may_lose_write
 from fs.syscalls import libc
 from mount.daemon.supervision.agent_process import AgentProcess
 from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
-from mount.daemon.supervision.signals import DISCONNECT_SIGNAL, STOP_SIGNALS, SignalPipe
+from mount.daemon.supervision.signals import DISCONNECT_SIGNAL, STOP_SIGNALS, JobSignals, SignalPipe
+from mount.daemon.supervision.standby import StandbySupervisor, await_takeover
 from mount.daemon.supervision.start_report import StartReport
 from mount.daemon.supervision.store_link import StoreLink
 from mount.daemon.supervision.systemd import Notifier
@@ -76,12 +81,18 @@ class Supervisor:
         self.systemd = Notifier(enabled=settings["foreground"])
         self.start_report = StartReport(settings["ready_fd"], self.systemd)
         self.restarts = Restarts(self.run_dir, settings["worker"]["settings"])
-        self.pool = WorkerPool(settings, self.restarts, self.epoll)
-        self.agent = AgentProcess(settings)
+        self.is_job: bool = settings.get("is_job", False)
+        # see mount.config.patience
+        self.is_patient: bool = settings.get("is_patient", False)
+        self.spares_paused: bool = settings.get("spares_paused", False)
+        self.inherited: dict[str, Any] | None = settings.get("inherited")
+        self.standby = StandbySupervisor(settings)
+        self.pool = WorkerPool(settings, self.restarts, self.epoll, self.standby.alive_fd)
+        self.agent = AgentProcess(settings, self.standby.alive_fd)
         self.store = StoreLink(self.run_dir)
         self.is_kept: bool = settings.get("is_kept", False)  # continues the mount in the store
         self.shutdown = Shutdown(self.name, self.target, self.systemd, self.store)
-        self.signals = SignalPipe()
+        self.signals = JobSignals() if self.is_job else SignalPipe()
         self.device_fd = -1
         self.device_number = ""  # of the filesystem
         self.port_fd: int | None = None
@@ -110,6 +121,8 @@ class Supervisor:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         libc.prctl(PR_SET_CHILD_SUBREAPER, 1)
         self.epoll.register(self.signals.fd, select.EPOLLIN)
+        if self.inherited is not None:
+            return self._continue_mount(self.inherited)
         if self.start_report.ready_fd is not None:
             self.epoll.register(self.start_report.ready_fd, select.EPOLLIN)
         try:
@@ -136,8 +149,39 @@ class Supervisor:
         self.pool.set_standby(standby)
         self.epoll.register(self.device_fd, 0)  # errors only
         worker.send({"type": "serve"}, self.device_fd)
-        self.start_deadline_s = time.monotonic() + TAKEOVER_TIMEOUT_S
+        self.start_deadline_s = self._deadline_s(TAKEOVER_TIMEOUT_S)
         return self._loop()
+
+    def _continue_mount(self, inherited: dict[str, Any]) -> int:
+        log.warning("the supervisor has died; its standby takes over")
+        self.device_fd, self.port_fd = inherited["device_fd"], inherited.get("port_fd")
+        self.device_number, self.lane = inherited["device"], inherited["lane"]
+        self.worker_deaths, self.mounted = inherited["worker_deaths"] + 1, True
+        self.epoll.register(self.device_fd, 0)
+        self.dead_since_s = now_s = time.monotonic()
+        self.agent.tick(now_s)
+        self._take_over(now_s)
+        self._save_state()
+        return self._loop()
+
+    def _keep_standby(self) -> None:
+        """Gives a job's supervisor a standby, from the confirmation of the mount until its end."""
+        if self.shutdown.is_detached or self.start_report.ready_fd is not None:
+            self.standby.stop()
+        elif self.pool.active and self.pool.active.serving and not self.standby.is_running:
+            fds = {"device_fd": self.device_fd, "control_fd": self.pool.control.fileno()}
+            if self.port_fd is not None:
+                fds["port_fd"] = self.port_fd
+            state = {
+                "device": self.device_number,
+                "lane": self.lane,
+                "worker_deaths": self.worker_deaths,
+            }
+            self.standby.start(self.config, fds, state)
+
+    def _deadline_s(self, timeout_s: float) -> float:
+        """Returns the deadline for a worker that starts. It may be waiting for the store or etcd."""
+        return math.inf if self.is_patient else time.monotonic() + timeout_s
 
     def _open(self, worker: Worker, *, fresh: bool) -> None:
         message = {"type": "open", "fresh": fresh, "keeps_port": not self.store.exists()}
@@ -163,7 +207,7 @@ class Supervisor:
 
     def _wait_opened(self, worker: Worker) -> None:
         """Waits until the worker has checked the database. Nothing is mounted before that. Raises StartRefused."""
-        deadline_s = time.monotonic() + START_TIMEOUT_S
+        deadline_s = self._deadline_s(START_TIMEOUT_S)
         while time.monotonic() < deadline_s:
             for fd, _ in self.epoll.poll(TICK_S):
                 if fd == self.start_report.ready_fd or (
@@ -184,7 +228,7 @@ class Supervisor:
                         self._keep_port(message)
                         return
                     if message["type"] == "opening":
-                        deadline_s = time.monotonic() + START_TIMEOUT_S
+                        deadline_s = self._deadline_s(START_TIMEOUT_S)
                         self.start_report.extend(START_TIMEOUT_S)
         raise StartRefused(f"the worker did not answer within {START_TIMEOUT_S:.0f} s")
 
@@ -233,6 +277,8 @@ class Supervisor:
                         self.shutdown.detach(self.config["stop_grace_s"])
                 elif not self._read_link(fd):
                     return self._finish()
+            if self.is_job:
+                self._keep_standby()
             now_s = time.monotonic()
             if now_s < next_tick_s:
                 continue
@@ -286,7 +332,7 @@ class Supervisor:
             # a job may save once more before it exits
             self.shutdown.unmount(even_if_busy=False)
         elif kind == "opening" and worker is self.pool.active:
-            self.start_deadline_s = time.monotonic() + START_TIMEOUT_S
+            self.start_deadline_s = self._deadline_s(START_TIMEOUT_S)
             self.start_report.extend(START_TIMEOUT_S)
         elif kind == "failed":
             log.error("worker %d failed to start: %s", worker.pid, message["error"])
@@ -294,6 +340,7 @@ class Supervisor:
 
     def _on_serving(self, worker: Worker, message: dict[str, Any]) -> None:
         worker.serving = True
+        self.standby.stop()  # the next one gets the settings and the port of this worker
         self.lane = message["lane"]
         self.start_deadline_s = self.dead_since_s = None
         self.failures = 0
@@ -339,7 +386,7 @@ class Supervisor:
         self.failures += 1
         now_s = time.monotonic()
         self.dead_since_s = self.dead_since_s or now_s
-        delay_s = RETRY_DELAYS_S[min(self.failures - 1, len(RETRY_DELAYS_S) - 1)]
+        delay_s = _retry_delay_s(self.failures)
         self.retry_at_s = now_s + delay_s
         is_planned = self.pool.successor is not None and self.pool.successor.ready
         level = logging.INFO if is_planned else logging.WARNING
@@ -352,13 +399,14 @@ class Supervisor:
     def _take_over(self, now_s: float) -> None:
         worker = self.pool.promote()
         if worker is None:
+            self.failures += 1
             self.retry_at_s = now_s + RETRY_DELAYS_S[-1]
             return
         self.retry_at_s = None
         if self.refusal is not None:
             self.refusal.end()
             self.refusal = None
-        self.start_deadline_s = now_s + TAKEOVER_TIMEOUT_S
+        self.start_deadline_s = self._deadline_s(TAKEOVER_TIMEOUT_S)
         self._open(worker, fresh=False)
         worker.send({"type": "serve"}, self.device_fd)
 
@@ -377,11 +425,15 @@ class Supervisor:
         else:
             self._check_alive(worker, now_s)
         dead_s = now_s - (self.dead_since_s or now_s)
+        if self.is_patient:  # only the delays between failed starts count, and no time of a pause
+            dead_s = sum(map(_retry_delay_s, range(1, self.failures)))
         if self.pool.active is None and self.refusal is None and dead_s > self.config["give_up_s"]:
             self.refusal = RequestRefusal(self.device_fd, self.epoll, self.run_dir)
             self.refusal.begin()
 
     def _check_alive(self, worker: Worker, now_s: float) -> None:
+        if self.spares_paused and now_s - self.last_pong_s > 2 * TICK_S and self._is_paused(worker):
+            self.last_pong_s = now_s
         silent_s = now_s - self.last_pong_s
         if silent_s > self.config["hang_timeout_s"]:
             log.error("worker %d has not answered for %.1f s; killing it", worker.pid, silent_s)
@@ -392,6 +444,12 @@ class Supervisor:
             worker.kill()
         else:
             self.pool.ensure_standby()
+
+    def _is_paused(self, worker: Worker) -> bool:
+        """Returns whether waiting for a silent worker is better than replacing it."""
+        if worker.is_in_filesystem():
+            return True  # the next worker would wait there too, and three deaths fail a request
+        return worker.is_stopped() and may_lose_write(self.run_dir / "index")
 
     # restarts on request
 
@@ -433,6 +491,7 @@ class Supervisor:
         return bool(self.config["cluster"] or self.config["durable"])
 
     def _finish(self) -> int:
+        self.standby.stop()
         is_leaving = self._has_copies() and not self.shutdown.is_handed_over
         if self.pool.active is not None and self.pool.active.serving and is_leaving:
             self.pool.active.leave(LEAVE_TIMEOUT_S)
@@ -450,6 +509,10 @@ class Supervisor:
         return 0 if self.mounted else 1
 
 
+def _retry_delay_s(failures: int) -> float:
+    return RETRY_DELAYS_S[min(failures, len(RETRY_DELAYS_S)) - 1]
+
+
 def _error_text(error: Exception) -> str:
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
@@ -460,10 +523,15 @@ def main() -> int:
     """Runs the supervisor. The first argument contains its settings as JSON; it logs to stderr."""
     settings = json.loads(sys.argv[1])
     log_format.configure(settings["worker"]["settings"], "supervisor")
+    if "inherited" in settings:
+        await_takeover(settings["inherited"])
     supervisor = Supervisor(settings)
     try:
         return supervisor.run()
     except Exception:
+        if supervisor.standby.is_running:
+            log.exception("supervisor crashed")
+            os._exit(1)  # the node stays a member of etcd
         log.exception(
             "supervisor crashed; the mount has ended, but its files are kept: mount it again"
         )

@@ -15,6 +15,7 @@ import functools
 import gc
 import json
 import logging
+import math
 import os
 import signal
 import socket
@@ -167,7 +168,9 @@ async def _serve(
             os._exit(1)
         if resources.fresh:
             await _set_root(
-                vfs, await root_like_store(node.store, vfs.getattr(ROOT_INO), arguments["root"])
+                vfs,
+                await root_like_store(node.store, vfs.getattr(ROOT_INO), arguments["root"]),
+                math.inf if math.isinf(resources.patience.give_up_s) else SET_ROOT_TIMEOUT_S,
             )
         nursery.start_soon(ControlServer(node).serve, control)
         if node.core.settings.metrics:
@@ -185,14 +188,14 @@ async def _serve(
         nursery.cancel_scope.cancel()
 
 
-async def _set_root(vfs: Vfs, wanted: dict[str, int]) -> None:
+async def _set_root(vfs: Vfs, wanted: dict[str, int], timeout_s: float) -> None:
     """Sets mode and owner of the root directory as configured."""
     attr = vfs.getattr(ROOT_INO)
     current = {"mode": stat.S_IMODE(attr.mode), "uid": attr.uid, "gid": attr.gid}
     if wanted.items() <= current.items():
         return
     try:
-        with trio.fail_after(SET_ROOT_TIMEOUT_S):
+        with trio.fail_after(timeout_s):
             await vfs.setattr(ROOT_INO, Change(**wanted), Op(0, 0))
     except (FsError, trio.TooSlowError) as error:
         log.error("cannot set the mode and owner of the root directory: %s", error)

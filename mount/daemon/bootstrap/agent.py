@@ -25,7 +25,7 @@ from typing import Any
 import trio
 
 from fs.errors import CkptfsError
-from mount.daemon.bootstrap import plan, recovery
+from mount.daemon.bootstrap import plan, protocol, recovery
 from mount.daemon.bootstrap.enrolment import is_renewal_due, renew_certificate
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership, quorum_advice
@@ -36,6 +36,7 @@ from mount.daemon.bootstrap.state_dir import StateDir
 from mount.monitoring import log_format
 from mount.system import small_files
 from mount.system.shared_state import AGENT_FILE
+from mount.system.signals import send_order, signal_fd
 from replicator.etcd import Kv, Unavailable, follow
 
 log = logging.getLogger("ckptfs.bootstrap")
@@ -47,6 +48,11 @@ ENTRY_WAIT_S = 30.0  # then the mount continues, and the node becomes a member l
 LOST_AFTER_S = 5.0
 LEAVE_S = 6.0
 RENEWAL_RETRY_S = 60.0
+# These end a Go program, even if it has inherited them as blocked or ignored.
+ETCD_SIGNALS = {
+    signal.Signals[f"SIG{name}"]
+    for name in "TERM INT QUIT ABRT ILL TRAP BUS FPE SEGV SYS STKFLT".split()
+}
 
 
 class Agent:
@@ -65,6 +71,7 @@ class Agent:
         self._changed = trio.Event()
         self._asking = trio.CancelScope()
         self._is_starting = bool(arguments["is_first"])
+        self._is_patient = bool(arguments.get("is_patient"))
         self._started_s = self._quorum_s = time.monotonic()
         self._members: list[plan.EtcdMember] = []
         self._problems: dict[str, str] = {}  # by task
@@ -87,6 +94,8 @@ class Agent:
                     )
                     rounds.start_soon(self._keep_certificate)
                     rounds.start_soon(self._deliver_token)
+                    if self._arguments.get("is_job"):
+                        rounds.start_soon(self._restart_signalled_etcd)
                     try:
                         await self._keep_membership(rounds)
                     except CkptfsError as error:
@@ -105,6 +114,16 @@ class Agent:
         with contextlib.suppress(ConnectionResetError):
             message = self._link.recv(4096)
         (rounds if message else everything).cancel()
+
+    async def _restart_signalled_etcd(self) -> None:
+        """A scheduler that signals the agent signals etcd too, whose orderly stop can take all the job's time."""
+        with os.fdopen(signal_fd(ETCD_SIGNALS), "rb", 0) as signals:  # a job's daemons block them
+            while True:
+                await trio.lowlevel.wait_readable(signals)
+                signals.read()
+                log.info("restarting etcd after a signal to all processes")
+                with contextlib.suppress(OSError):  # the next round tries again
+                    self._etcd.restart()
 
     async def _leave(self) -> None:
         problem = "no successor or no quorum in time"
@@ -160,7 +179,11 @@ class Agent:
                     self._note("members", self._quorum_advice())
                 pause_s = BUSY_ROUND_S
             except (CkptfsError, OSError) as error:
-                if self._is_starting and isinstance(error, (EtcdFailed, OSError)):
+                is_slow = self._is_patient and self._etcd.pid is not None
+                is_fatal = isinstance(error, OSError) or (
+                    isinstance(error, EtcdFailed) and not is_slow
+                )
+                if self._is_starting and is_fatal:
                     raise CkptfsError(str(error)) from error
                 is_settled = isinstance(error, DatabasesDiffer)  # the mount works without a member
                 self._note("members", str(error))
@@ -168,7 +191,7 @@ class Agent:
                 await trio.sleep(ROUND_S)  # another node can take the lock meanwhile
             self._publish()
             if self._is_starting:
-                self._report_start(is_settled=is_settled, has_quorum=has_quorum)
+                await self._report_start(is_settled=is_settled, has_quorum=has_quorum)
             with trio.move_on_after(pause_s):
                 await self._changed.wait()
 
@@ -203,17 +226,20 @@ class Agent:
             command += f" --state-dir {shlex.quote(str(self._state.path))}"
         return quorum_advice(self._state, mountpoint, command)
 
-    def _report_start(self, *, is_settled: bool, has_quorum: bool) -> None:
+    async def _report_start(self, *, is_settled: bool, has_quorum: bool) -> None:
         """Lets the mount continue if etcd is ready, or if the node has files to serve without it."""
         waited_s = time.monotonic() - self._started_s
         has_files = not self._arguments["is_new"]
         if is_settled or (waited_s > ENTRY_WAIT_S if has_quorum else has_files):
             self._is_starting = False
-        elif waited_s > QUORUM_WAIT_S:
+        elif waited_s > QUORUM_WAIT_S and (not self._is_patient or await self._has_dead_member()):
             raise CkptfsError(
                 f"{self._quorum_advice()}; if none is left, remove {self._state.path}"
             )
         _send(self._link, {"type": "opening" if self._is_starting else "opened"})
+
+    async def _has_dead_member(self) -> bool:
+        return any([await protocol.refuses(member) for member in known_members(self._state.tls)])
 
     # certificate and token
 
@@ -225,7 +251,7 @@ class Agent:
                     self._server.load_certificate()
                     self._roster.load_certificate()
                     log.info("renewed this node's certificate; replacing the worker")
-                    os.kill(self._arguments["supervisor_pid"], signal.SIGHUP)
+                    send_order(self._arguments["supervisor_pid"], signal.SIGHUP)
                 self._note("certificate", "")
             except (CkptfsError, OSError) as error:
                 self._note("certificate", f"cannot renew this node's certificate: {error}")

@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import random
 import socket
 import time
@@ -21,6 +22,7 @@ import trio
 
 from fs.errors import STORE_OWNED, CkptfsError, CodedError
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
+from mount.config.patience import patience_of
 from mount.config.settings import JOIN_ADVICE, ConfigError, Settings, check_node
 from mount.daemon.bootstrap import certificates, own_address, protocol
 from mount.daemon.bootstrap.certificates import Authority
@@ -37,6 +39,7 @@ from mount.daemon.bootstrap.state_dir import (
     write_private,
 )
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S, NEW_TOKEN, JoinToken
+from mount.system.run_dir import RunDir
 from replicator.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 
 AUTHORITY_DAYS = 36500
@@ -117,7 +120,9 @@ class Enrolment(NamedTuple):
         else:
             node, address = _node_name(loaded.settings), self._address()
             write_private(self.state.tls / KEY, certificates.new_key())
-            grant = trio.run(self._admission, target, node, address)
+            is_job = bool(self.given.name) and RunDir(self.given.name).is_of_job()
+            patience = patience_of(loaded.settings, loaded.origins, is_job=is_job)
+            grant = trio.run(self._admission, target, node, address, math.isinf(patience.give_up_s))
             self.state.save(NodeConfig(node, address, grant.shared, contact=target))
         if quota_bytes := self.given.etcd_quota_bytes():
             self.state.update(quota_bytes=quota_bytes)
@@ -175,20 +180,27 @@ class Enrolment(NamedTuple):
         record = token.record(DEFAULT_TTL_S if ttl_s is None else ttl_s)
         state.save(NodeConfig(node, address, _shared(loaded.settings), first_token=record))
 
-    async def _admission(self, target: Address, node: str, address: Address) -> Grant:
-        """Gets and stores a certificate with the token. Retries while the cluster does not answer."""
+    async def _admission(
+        self, target: Address, node: str, address: Address, is_patient: bool = False
+    ) -> Grant:
+        """Gets and stores a certificate with the token. Retries while the cluster does not answer.
+
+        *is_patient*: only the time between refusals counts, and silence has no limit.
+        """
         token, tls = self._token(), self.state.tls
         request = certificates.signing_request((tls / KEY).read_text())
         question = protocol.AskAdmission(token.secret, node, address.host, request)
-        problem = f"{target}: no answer"
-        with trio.move_on_after(JOIN_S):
-            while True:
+        problem, refused_s = f"{target}: no answer", 0.0
+        with trio.move_on_after(math.inf if is_patient else JOIN_S):
+            while refused_s < JOIN_S:
                 try:
                     authority = await _pinned_authority(target, token)
                     context = protocol.anonymous_context(authority)
                     grant = await protocol.ask_any([target], context, question)
                 except NoGrant as error:
                     problem = str(error)
+                    if is_patient and not isinstance(error, protocol.NoAnswer):
+                        refused_s += RETRY_S
                     await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
                     continue
                 write_private(tls / CA, authority)

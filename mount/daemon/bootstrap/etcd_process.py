@@ -38,6 +38,7 @@ LOG_TAIL_BYTES = 256 << 10
 _CONDA = "`conda install -c conda-forge etcd`"
 _FATAL = re.compile(r'"level":"(fatal|panic)"|^(panic|fatal error):|flag provided but not defined')
 SNAPSHOT_ENTRIES = 10000  # they stay in memory; 3.4 and 3.5 keep ten times as many
+_prctl = libc.prctl  # a fork must not look it up: another thread may have held the loader's lock
 _OPTIONS = (
     "--logger=zap",
     "--log-outputs=stderr",
@@ -123,12 +124,19 @@ def _cause(output: str) -> str:
     return line[:300]
 
 
+def _prepare_etcd() -> None:
+    _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # Go unblocks it
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGURG})  # Go's scheduler needs it
+
+
 class EtcdProcess:
     """The etcd member of the node with this *state*."""
 
     def __init__(self, state: StateDir) -> None:
         self._state = state
         self._process: subprocess.Popen[bytes] | None = None
+        self._arguments: list[str] = []
         self._log_start = 0
 
     @property
@@ -187,8 +195,18 @@ class EtcdProcess:
         ]
         for option, name in (("trusted-ca", CA), ("cert", CERTIFICATE), ("key", KEY)):
             arguments += [f"--{side}{option}-file={state.tls / name}" for side in ("", "peer-")]
-        prctl = libc.prctl
-        with open(state.etcd_log, "ab") as log:
+        self._spawn(arguments)
+
+    def restart(self) -> None:
+        """Kills it and starts it again with the same arguments, unless it was stopped. Raises OSError."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._spawn(self._arguments)
+
+    def _spawn(self, arguments: list[str]) -> None:
+        self._arguments = arguments
+        with open(self._state.etcd_log, "ab") as log:
             self._log_start = log.tell()
             self._process = subprocess.Popen(
                 arguments,
@@ -198,7 +216,7 @@ class EtcdProcess:
                 cwd="/",
                 env=_environment(),
                 umask=0o077,
-                preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
+                preexec_fn=_prepare_etcd,
             )
 
     def limit_log(self) -> None:

@@ -21,6 +21,7 @@ from mount.daemon.bootstrap.state_dir import Address
 MAX_MESSAGE_BYTES = 64 << 10
 REQUEST_S = 10.0
 SEARCH_S, MAX_SEARCHED = 5.0, 256
+NO_QUORUM = "its etcd has no quorum; see `ckptfs status` on that node"
 NETWORK_ERRORS = (OSError, trio.BrokenResourceError, trio.TooSlowError, msgspec.DecodeError)
 
 
@@ -77,6 +78,10 @@ class JoinRefused(CkptfsError):
     """A node refuses, and would refuse again."""
 
 
+class NoAnswer(NoGrant):
+    """The node or its etcd is silent, and may only be paused."""
+
+
 async def receive(stream: trio.abc.ReceiveStream, kind: Any) -> Any:
     """Reads one message of the type *kind*. Raises one of NETWORK_ERRORS."""
     data = bytearray()
@@ -123,10 +128,25 @@ async def ask(address: Address, context: ssl.SSLContext, question: Question) -> 
             raise JoinRefused(
                 f"{address}: its certificate is not valid: {cause.verify_message}; check the address and the clocks"
             ) from None
-        raise NoGrant(f"{address}: {_reason(cause)}; check the address and the firewall") from None
+        kind = NoAnswer if isinstance(cause, trio.TooSlowError) else NoGrant
+        raise kind(f"{address}: {_reason(cause)}; check the address and the firewall") from None
+    if grant.refusal == NO_QUORUM:
+        raise NoAnswer(f"{address} refuses: {grant.refusal}")
     if grant.refusal:
         raise (NoGrant if grant.may_retry else JoinRefused)(f"{address} refuses: {grant.refusal}")
     return grant
+
+
+async def refuses(address: Address) -> bool:
+    """Returns whether a node's kernel refuses a connection. That of a paused node accepts it."""
+    try:
+        with trio.move_on_after(SEARCH_S):
+            await (await trio.open_tcp_stream(*address)).aclose()
+    except OSError as error:
+        cause = error.__cause__
+        causes = cause.exceptions if isinstance(cause, BaseExceptionGroup) else [cause]
+        return all(isinstance(one, ConnectionRefusedError) for one in causes)
+    return False
 
 
 async def ask_any(addresses: list[Address], context: ssl.SSLContext, question: Question) -> Grant:

@@ -126,8 +126,7 @@ class JoinServer:
             authority = authority_of(self._state)
             return Grant("" if authority is None else authority.key)
         except EtcdError:
-            text = "its etcd has no quorum; see `ckptfs status` on that node"
-            return Grant(refusal=text, may_retry=True)
+            return Grant(refusal=protocol.NO_QUORUM, may_retry=True)
         except (InvalidPem, ConfigError) as error:
             return Grant(refusal=str(error))
         except CkptfsError as error:

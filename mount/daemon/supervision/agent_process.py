@@ -26,9 +26,10 @@ LEAVE_TIMEOUT_S = 7.5  # less than `ckptfs umount` waits
 
 
 class AgentProcess:
-    """The agent of a mount, if it has one. *settings*: the arguments of the supervisor."""
+    """The agent of a mount, if it has one. *settings*: the arguments of the supervisor. It inherits *alive_fd*."""
 
-    def __init__(self, settings: dict[str, Any]) -> None:
+    def __init__(self, settings: dict[str, Any], alive_fd: int) -> None:
+        self._alive_fd = alive_fd
         self._settings = settings
         self.is_wanted = bool(settings.get("state_dir"))
         self._agent: Worker | None = None
@@ -37,7 +38,7 @@ class AgentProcess:
     def start(self, *, is_first: bool) -> Worker:
         """Starts it. Raises OSError."""
         ours, link = seqpacket_pair()
-        passed = ("state_dir", "run_dir", "mountpoint", "is_new")
+        passed = ("state_dir", "run_dir", "mountpoint", "is_new", "is_job", "is_patient")
         arguments = {key: self._settings[key] for key in passed} | {
             "settings": self._settings["worker"]["settings"],
             "is_first": is_first,
@@ -48,7 +49,7 @@ class AgentProcess:
         with link:
             process = start(
                 [*self._settings["agent_argv"], json.dumps(arguments)],
-                pass_fds=(link.fileno(),),
+                pass_fds=(link.fileno(), self._alive_fd),
                 stdin=subprocess.DEVNULL,
                 cwd="/",
                 start_new_session=True,

@@ -1,10 +1,13 @@
-"""Delivers signals through a pipe, so that the supervisor's loop handles them like other events."""
+"""Delivers signals through a descriptor, so that the supervisor's loop handles them like other events."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import signal
+import struct
+
+from mount.system.signals import CATCHABLE, SI_QUEUE, signal_fd
 
 STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT})
 # After an unmount: end, although the mount is still in use. Schedulers send SIGUSR1 and SIGUSR2 to whole jobs.
@@ -33,4 +36,26 @@ class SignalPipe:
         with contextlib.suppress(BlockingIOError):
             while data := os.read(self.fd, 64):
                 seen.update(data)
+        return seen
+
+
+class JobSignals:
+    """Like SignalPipe, but only for the signals of `send_order`. All others are meant for the job's command.
+
+    They stay blocked in the workers and the agent too. Raises OSError.
+    """
+
+    _INFO = struct.Struct("I4xi116x")  # struct signalfd_siginfo: number and code
+
+    def __init__(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, CATCHABLE - {signal.SIGCHLD})
+        self.fd = signal_fd({signal.SIGHUP, DISCONNECT_SIGNAL})
+
+    def read(self) -> set[int]:
+        seen: set[int] = set()
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                number, code = self._INFO.unpack(os.read(self.fd, self._INFO.size))
+                if code == SI_QUEUE:
+                    seen.add(number)
         return seen

@@ -20,7 +20,9 @@ log = logging.getLogger("ckptfs.supervisor")
 class WorkerPool:
     """The workers of one mount. *epoll* watches their links. *settings*: the arguments of the supervisor."""
 
-    def __init__(self, settings: dict[str, Any], restarts: Restarts, epoll: select.epoll) -> None:
+    def __init__(
+        self, settings: dict[str, Any], restarts: Restarts, epoll: select.epoll, alive_fd: int
+    ) -> None:
         self.active: Worker | None = None
         self.standby: Worker | None = None
         self.successor: Worker | None = None  # started by a restart, and not taking over yet
@@ -28,14 +30,21 @@ class WorkerPool:
         self._settings = settings
         self._restarts = restarts
         self._epoll = epoll
-        self._control = _listen(Path(settings["run_dir"], "control.sock"))
+        self._alive_fd = alive_fd
+        if "inherited" in settings:
+            self.control = socket.socket(fileno=settings["inherited"]["control_fd"])
+        else:
+            self.control = _bind(Path(settings["run_dir"], "control.sock"))
+        self.control.listen(64)  # commands take the last caller of this for the supervisor
         self._cannot_spawn = False  # the last attempt failed
 
     def spawn(self, *, is_first: bool = False) -> Worker:
         """Starts a worker with the current settings. Raises OSError."""
         current = {"settings": self._restarts.config, "is_first": is_first}
         arguments = self._settings["worker"] | current
-        worker = Worker.start(self._settings["worker_argv"], arguments, self._control)
+        worker = Worker.start(
+            self._settings["worker_argv"], arguments, self.control, self._alive_fd
+        )
         self._epoll.register(worker.link, select.EPOLLIN)
         return worker
 
@@ -113,7 +122,7 @@ class WorkerPool:
                 self.drop(worker)
 
 
-def _listen(path: Path) -> socket.socket:
+def _bind(path: Path) -> socket.socket:
     """Opens the control socket. It outlives each worker, so that commands wait for the next one."""
     path.unlink(missing_ok=True)
     control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -121,6 +130,5 @@ def _listen(path: Path) -> socket.socket:
         control.bind(address)
     # the directory's mode restricts access, and the worker checks each user's permissions
     path.chmod(0o666)
-    control.listen(64)
     control.setblocking(False)
     return control

@@ -60,10 +60,12 @@ class Worker:
         self._process = process
 
     @classmethod
-    def start(cls, argv: list[str], settings: dict[str, Any], control: socket.socket) -> Worker:
-        """Starts a worker. *control*: the listening control socket, which the worker serves."""
+    def start(
+        cls, argv: list[str], settings: dict[str, Any], control: socket.socket, alive_fd: int
+    ) -> Worker:
+        """Starts a worker. *control*: the listening control socket, which the worker serves. It inherits *alive_fd*."""
         ours, link = seqpacket_pair()
-        passed = (link.fileno(), control.fileno())
+        passed = (link.fileno(), control.fileno(), alive_fd)
         fds = {"link_fd": passed[0], "control_fd": passed[1]}
         # a later worker must run the version that is installed then
         start = forks.start if settings["is_first"] else subprocess.Popen
@@ -95,6 +97,22 @@ class Worker:
     def pid(self) -> int:
         """Its pid; 0 if unknown."""
         return 0 if self._process is None else self._process.pid
+
+    def is_stopped(self) -> bool:
+        return self._state() in (b"T", b"t")
+
+    def is_in_filesystem(self) -> bool:
+        """Returns whether its event loop waits for a disk, a file server or another FUSE daemon."""
+        waits = b"request_wait_answer", b"fuse_", b"ptlrpc_"  # these count as ordinary sleep
+        return self._state() in (b"D", b"I") or any(name in self._proc("wchan") for name in waits)
+
+    def _state(self) -> bytes:
+        return self._proc("stat").rpartition(b") ")[2][:1]
+
+    def _proc(self, name: str) -> bytes:
+        with contextlib.suppress(OSError), open(f"/proc/{self.pid}/{name}", "rb") as file:
+            return file.read()
+        return b""
 
     def set_ready(self, pid: int) -> None:
         """Records that it has reported "standby"."""

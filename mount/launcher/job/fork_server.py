@@ -22,8 +22,10 @@ import sys
 from functools import partial
 
 from fs.syscalls import memfd_create
-from mount.launcher.job.processes import WARNING, prepare_child
+from mount.launcher.job.processes import prepare_child
+from mount.lifecycle import KILL_TIMEOUT_S
 from mount.system import forks, isolated
+from mount.system.signals import CATCHABLE
 
 POLL_S = 0.01
 
@@ -41,11 +43,16 @@ def _run(link: socket.socket, arguments: list[str], env: dict[str, str]) -> tupl
             isolated.command("mount.cli.main", *arguments),
             stdin=subprocess.DEVNULL,
             stdout=output,
-            preexec_fn=partial(prepare_child, WARNING, signal.SIGTERM),
+            preexec_fn=partial(
+                prepare_child, CATCHABLE - {signal.SIGTERM, signal.SIGCHLD}, signal.SIGTERM
+            ),
         )
         while process.poll() is None and not _is_readable(link, POLL_S):
             pass
         process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(2 * KILL_TIMEOUT_S)
+        process.kill()  # it may be waiting for the store, with SIGTERM blocked
         process.wait()
         output.seek(0)
         return process.returncode, output.read()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,9 +26,9 @@ from mount.launcher.job import ending
 from mount.launcher.job.claim import CLAIM_S, JobClaim, place_of, release
 from mount.launcher.job.job_mark import JobMark
 from mount.launcher.job.leftovers import retire
-from mount.launcher.job.meeting import pauses
 from mount.launcher.job.places import state_directory, token_file
 from mount.launcher.job.processes import JobError, pause_start, run_ckptfs
+from mount.launcher.job.start_waits import NOTICE_S, WaitNotice
 from mount.lifecycle import MountBusy, check_device, prepare_mountpoint
 from mount.protocol.requests import NodesRequest
 from mount.system import fuse_device, mounts
@@ -74,11 +75,6 @@ class JobMount:
         if "metrics" not in loaded.origins:
             self._options += ["--metrics", ""]  # jobs share nodes
         self._env = dict(os.environ)
-        if "stop_grace_s" not in loaded.origins:
-            # if Slurm signals all processes, the daemon must outlast the command's last save
-            self._env["CKPTFS_STOP_GRACE_S"] = str(
-                min(86_400, max(10, self.settings.umount_drain_s))
-            )
         self._is_new_directory = False
         self._busy_fd: int | None = None
 
@@ -171,7 +167,8 @@ class JobMount:
         status, result = self._try(options, owner_id)
         if result.get("code") == STORE_OWNED:
             say(f"ckptfs: waiting up to {CLAIM_S:.0f} s: {result['error']}", err=True)
-        for _ in pauses(0 if self.is_warm and self._is_cluster else CLAIM_S):
+        # attempts, not seconds: each may have waited for the store
+        for _ in range(0 if self.is_warm and self._is_cluster else math.ceil(CLAIM_S / RETRY_S)):
             if result.get("code") == STORE_CHANGED:
                 self.start_empty()
             elif result.get("code") == STORE_OWNED:
@@ -182,7 +179,7 @@ class JobMount:
         if status:
             error = result.get("error", f"cannot mount; see {self.run.log}")
             raise MountFailed(error, max(1, status))
-        # after SIGTERM, the supervisor unmounts as soon as the mount is not in use
+        # `ckptfs umount` must find the mount in use, also between two saves
         self._busy_fd = os.open(self.path, os.O_PATH)
         return result
 
@@ -191,7 +188,13 @@ class JobMount:
         self.mark.write(self.run)
         if owner_id:
             replace_text(self.run.path / OWNERS_FILE, owner_id)
-        status, output = run_ckptfs(["mount", str(self.path), *self._options, *options], self._env)
+        notice, whom = WaitNotice(NOTICE_S), f"the mount of {self.settings.durable or self.path}"
+        if "--join" in options:
+            address = options[options.index("--join") + 1]
+            whom += f", which needs the node at {address} (a firewall must not block it)"
+        whom += f"; see {self.run.log}"
+        arguments = ["mount", str(self.path), *self._options, *options]
+        status, output = run_ckptfs(arguments, self._env, lambda: notice.update(whom))
         try:
             return status, dict(json.loads(output.replace(JOIN_ADVICE, "")))  # not for jobs
         except ValueError:

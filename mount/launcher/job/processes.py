@@ -2,6 +2,7 @@
 
 Invariants:
 - Signals are blocked from `block_signals` on, and taken only where this module waits. So none interrupts an upload.
+- The command gets each signal that another process sends. A warning from before its start waits for its handler.
 - The command does not outlive this process: it would write to the directory below the mount.
 """
 
@@ -9,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import errno
 import importlib
 import io
@@ -33,10 +33,14 @@ from fs.errors import CkptfsError
 from fs.syscalls import PR_SET_PDEATHSIG, libc
 from mount.cli.output import say_error
 from mount.system import forks, isolated, preload
+from mount.system.signals import CATCHABLE, SI_KERNEL, signal_fd
 
 STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
-WARNING = frozenset({signal.SIGUSR1, signal.SIGUSR2})  # Slurm sends these before the time limit
-SI_KERNEL = 0x80
+# Schedulers send these before the time limit. Other signals, such as SIGWINCH, say nothing about the job's end.
+WARNING = frozenset[int](
+    {signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGALRM, signal.SIGURG, signal.SIGABRT}
+).union([signal.SIGPWR], range(signal.SIGRTMIN, signal.SIGRTMAX + 1))
+SUSPENDING = frozenset({signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_SIGNAL = 126, 127, 128  # as in shells
 POLL_S = 0.02
 VARIABLE = "CKPTFS_DIR"
@@ -50,6 +54,7 @@ CLUSTER_MODULES = (
 )
 
 _fork_servers: list[tuple[subprocess.Popen[bytes], socket.socket]] = []  # at most one
+_taken: set[int] = set()  # all signals so far
 
 
 class JobError(CkptfsError):
@@ -90,23 +95,49 @@ def ignore_output_errors() -> None:
         )
 
 
-def block_signals() -> None:
+def block_signals(spared: Collection[int] = ()) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # otherwise exit statuses may be dropped
-    signal.pthread_sigmask(signal.SIG_BLOCK, {*STOPPING, *WARNING, signal.SIGCHLD})
+    numbers = CATCHABLE.difference(spared)
+    with contextlib.suppress(OSError):
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+        numbers -= SUSPENDING  # after Ctrl-Z, the shell waits until this process has stopped
+    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+
+def _is_for_command(received: signal.struct_siginfo) -> bool:
+    if received.si_code > 0:  # from the kernel; a terminal sends Ctrl-C to the command as well
+        return received.si_signo in (signal.SIGHUP, signal.SIGCONT, signal.SIGALRM)
+    return received.si_pid != os.getpid()  # SIGPIPE, after a line of this process
+
+
+def _handled_by(pid: int, numbers: Collection[int]) -> set[int]:
+    """Returns those of the signals for which a process has a handler."""
+    with contextlib.suppress(OSError, IndexError):
+        mask = int(Path(f"/proc/{pid}/status").read_bytes().split(b"\nSigCgt:")[1].split()[0], 16)
+        return {number for number in numbers if mask >> (number - 1) & 1}
+    return set()
 
 
 def _await_signal(numbers: Collection[int], seconds: float) -> signal.struct_siginfo | None:
     """Like `signal.sigtimedwait`, which invents a signal if the process is suspended beyond its timeout."""
     if seconds > 0:
-        mask = (ctypes.c_ulong * 16)(sum(1 << (number - 1) for number in numbers))
-        if (fd := libc.signalfd(-1, mask, os.O_CLOEXEC)) < 0:
+        try:
+            fd = signal_fd(numbers)
+        except OSError:
             time.sleep(seconds)
         else:
             pending = select.poll()
             pending.register(fd, select.POLLIN)
             pending.poll(seconds * 1000)
             os.close(fd)
-    return signal.sigtimedwait(numbers, 0)
+    if (received := signal.sigtimedwait(numbers, 0)) is not None:
+        _taken.add(received.si_signo)
+    return received
+
+
+def was_told_to_stop() -> bool:
+    """Returns whether this process has got a signal that ends a job, as opposed to a warning."""
+    return not STOPPING.isdisjoint(_taken | signal.sigpending())
 
 
 def pause_start(seconds: float) -> None:
@@ -125,15 +156,19 @@ def is_interrupted(seconds: float) -> bool:
 
 def take_signal() -> bool:
     """Returns whether a signal that announces the end of the job has come after the command's end."""
-    return signal.sigtimedwait((STOPPING | WARNING) - {signal.SIGINT}, 0) is not None
+    return _await_signal((STOPPING | WARNING) - {signal.SIGINT}, 0) is not None
 
 
-def prepare_child(blocked: frozenset[signal.Signals], on_orphaned: signal.Signals) -> None:
+def prepare_child(blocked: Collection[int], on_orphaned: signal.Signals) -> None:
     libc.prctl(PR_SET_PDEATHSIG, int(on_orphaned))
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
 def _prepare_command(prepare: Callable[[], None]) -> None:
+    # its first look into the mount may wait for the store
+    if callable(signal.getsignal(signal.SIGINT)):
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    prepare_child(CATCHABLE - STOPPING, signal.SIGKILL)
     try:
         prepare()
     except (CkptfsError, OSError) as error:  # subprocess would drop its text
@@ -169,7 +204,9 @@ def stop_fork_server() -> None:
         process.wait()
 
 
-def run_ckptfs(arguments: Sequence[str], env: dict[str, str]) -> tuple[int, str]:
+def run_ckptfs(
+    arguments: Sequence[str], env: dict[str, str], on_waiting: Callable[[], None] = lambda: None
+) -> tuple[int, str]:
     """Runs `ckptfs ARGUMENTS` before the job's command. Returns exit status and stdout. Raises JobError."""
     if not _fork_servers:
         _add_fork_server(subprocess.Popen, ())
@@ -181,6 +218,7 @@ def run_ckptfs(arguments: Sequence[str], env: dict[str, str]) -> tuple[int, str]
             link.sendall(json.dumps([list(arguments), env]).encode() + b"\n")
             while not readable.poll(POLL_S * 1000):
                 pause_start(0)
+                on_waiting()
             reply = replies.readline()
     finally:
         if not reply:
@@ -195,8 +233,9 @@ def run_ckptfs(arguments: Sequence[str], env: dict[str, str]) -> tuple[int, str]
 def guarded(module: str, argument: str, lock_fd: int) -> Iterator[None]:
     """Runs a module if this process is killed inside of the block, or has a bug. It holds the lock meanwhile."""
     # in the background, like the daemons: whatever kills only the descendants of this process spares both
-    script = """trap "" TERM INT HUP QUIT USR1 USR2; exec 3<&0
-        { read -r _ <&3 || exec "$@" 2>/dev/null; } &"""
+    ignored = " ".join(map(str, sorted(CATCHABLE - {signal.SIGCHLD})))
+    script = f"""trap "" {ignored}; exec 3<&0
+        {{ read -r _ <&3 || exec "$@" 2>/dev/null; }} &"""
     with subprocess.Popen(
         ["/bin/sh", "-c", script, "ckptfs-guard", *isolated.command(module, argument)],
         stdin=subprocess.PIPE,
@@ -226,6 +265,11 @@ class UserCommand:
         pause_start(0)
         self._is_stopping = False
         self.signalled_s = -math.inf  # when the last signal came from outside
+        self._early: set[int] = set()  # they would kill a command that has just started
+        while received := signal.sigtimedwait(CATCHABLE - STOPPING, 0):
+            if received.si_signo in WARNING:
+                self._early.add(received.si_signo)
+                self.signalled_s = time.monotonic()
         env = os.environ | {"PATH": _with_ckptfs(_callers_path())} | variables
         if SAVED_PRELOAD in env:
             env["LD_PRELOAD"] = env.pop(SAVED_PRELOAD)
@@ -246,18 +290,19 @@ class UserCommand:
         """Forwards signals until the command ends, and returns its exit status. None: it still runs."""
         deadline_s = time.monotonic() + timeout_s
         while (status := self._process.poll()) is None:
+            for number in self._early and _handled_by(self._process.pid, self._early):
+                self._early.remove(number)
+                self._process.send_signal(number)
             left_s = max(0.0, deadline_s - time.monotonic())
-            received = _await_signal({*STOPPING, *WARNING, signal.SIGCHLD}, left_s)
+            received = _await_signal(CATCHABLE, left_s)
             if received is None:
                 return None
             self._is_stopping |= received.si_signo == signal.SIGTERM
-            if received.si_signo != signal.SIGCHLD:
+            if received.si_signo in STOPPING | WARNING:
                 self.signalled_s = time.monotonic()
-            # a terminal sends Ctrl-C to the command as well
-            is_key = received.si_code == SI_KERNEL and received.si_signo != signal.SIGHUP
-            if received.si_signo != signal.SIGCHLD and not is_key:
+            if _is_for_command(received):
                 self._process.send_signal(received.si_signo)
-        if signal.sigtimedwait({signal.SIGINT}, 0):  # that Ctrl-C was meant for the command
+        if _await_signal({signal.SIGINT}, 0):  # that Ctrl-C was meant for the command
             self.signalled_s = time.monotonic()
         # mpirun of MPICH ends the other ranks after a death by a signal, but not after the status 139
         if status < 0 and "MPI_LOCALNRANKS" in os.environ:

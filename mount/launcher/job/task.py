@@ -67,7 +67,7 @@ def run_task(
                 while not _is_readable(link, POLL_S):
                     processes.pause_start(0)
             except processes.JobError as error:
-                task_link.send(link, Signalled())
+                task_link.send(link, Signalled(processes.was_told_to_stop()))
                 return _await_exit(link, error.exit_status)
             order, fds = task_link.receive(link)
             if isinstance(order, Start):
@@ -129,7 +129,7 @@ def _run_command(
         except processes.JobError as error:
             say_error(str(error))
             if error.exit_status > processes.EXIT_SIGNAL:
-                task_link.send(link, Signalled())
+                task_link.send(link, Signalled(processes.was_told_to_stop()))
             return error.exit_status
         finally:
             for fd in fds.values():
@@ -140,7 +140,7 @@ def _run_command(
             status = command.wait(POLL_S)
             if command.signalled_s > told_s:
                 told_s = command.signalled_s
-                task_link.send(link, Signalled())
+                task_link.send(link, Signalled(processes.was_told_to_stop()))
             if isinstance(order := _next_order(link, 0), Terminate):
                 command.terminate()
             elif isinstance(order, Exit):  # the kernel kills the command with this process
@@ -152,7 +152,7 @@ def _await_exit(link: socket.socket, status: int) -> int:
     task_link.send(link, Ended(status))
     while not isinstance(order := _next_order(link, POLL_S), Exit | Bare):
         if processes.take_signal():
-            task_link.send(link, Signalled())
+            task_link.send(link, Signalled(processes.was_told_to_stop()))
     return order.status if isinstance(order, Exit) else status
 
 

@@ -104,7 +104,8 @@ class TaskGroup:
             self._choose_stderr()
         elif isinstance(message, Signalled) and task:
             task.is_signalled = True
-            os.kill(os.getpid(), signal.SIGTERM)  # the start and the end of a job look for it
+            # the start and the end of a job look for it
+            os.kill(os.getpid(), signal.SIGTERM if message.is_stopping else signal.SIGUSR1)
         elif isinstance(message, Ended) and task:
             task.status = message.status
             # status 6 of the node process must only mean that the upload has failed

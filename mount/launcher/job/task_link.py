@@ -31,7 +31,9 @@ class Arrived(msgspec.Struct, tag=True):
 
 
 class Signalled(msgspec.Struct, tag=True):
-    """From a task that has got a signal from outside."""
+    """From a task that has got a signal from outside. *is_stopping*: not only warnings."""
+
+    is_stopping: bool
 
 
 class Ended(msgspec.Struct, tag=True):

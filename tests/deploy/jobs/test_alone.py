@@ -33,7 +33,7 @@ def test_job_uploads_and_the_next_one_resumes(site):
 def test_command_gets_signals_and_can_save_once_more(site):
     task = site.start(
         f"""trap 'echo warned' USR1
-        trap 'echo stopping; await drained; {SAVE.format(1)} exit 3' TERM
+        trap 'echo stopping; {SAVE.format(1)} exit 3' TERM
         echo ready; set +e; await never"""
     )
     task.until_printed("ready")
@@ -44,8 +44,6 @@ def test_command_gets_signals_and_can_save_once_more(site):
     for pid in (task.process.pid, task.node.supervisor_pid):
         os.kill(pid, signal.SIGTERM)
     task.until_printed("stopping")
-    wait_until(lambda: "everything is durable" in task.node.log(), "the supervisor's drain")
-    site.flag("drained")
     assert task.wait() == 3, task.output
     assert (site.store / "step_1/w.pt").exists()
     assert site.leftovers() == []
