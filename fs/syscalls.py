@@ -6,25 +6,31 @@ functions here call the libc of the machine, on every Python.
 
 from __future__ import annotations
 
+import _thread
+import contextlib
 import ctypes
 import errno
 import fcntl
 import os
 import signal
 import socket
+import struct
+import threading
 
 SOCKET_BUFFER_BYTES = 4 << 20
 PR_SET_PDEATHSIG = 1  # of prctl(2)
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MFD_CLOEXEC = 1
 _SYS_PIDFD_OPEN, _SYS_OPENAT2 = 434, 437  # on all architectures
-# glibc has functions for these from 2.27 on
+# glibc has functions for these from 2.28 on
 _SYSCALL_NUMBERS = {
-    "x86_64": {"memfd_create": 319, "copy_file_range": 326},
-    "aarch64": {"memfd_create": 279, "copy_file_range": 285},
+    "x86_64": {"memfd_create": 319, "copy_file_range": 326, "statx": 332},
+    "aarch64": {"memfd_create": 279, "copy_file_range": 285, "statx": 291},
 }.get(os.uname().machine, {})
 _RESOLVE_CACHED = 0x20
 _COPY_BYTES = 8 << 20
+_AT_EMPTY_PATH, _AT_STATX_DONT_SYNC, _STATX_BASIC_STATS = 0x1000, 0x4000, 0x7FF
+_STATX = struct.Struct("=16x3IH2x3Q8xqI20xqI4xqI12x2I112x")
 
 
 def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
@@ -64,6 +70,35 @@ def open_if_cached(name: str, dir_fd: int) -> int | None:
         return _call("syscall", ctypes.c_long, number, dir_fd, os.fsencode(name), how, size)
     except OSError:
         return None
+
+
+def cached_fstat(fd: int) -> os.stat_result:
+    """Like os.fstat, but a network filesystem does not ask its server. The size includes this node's writes."""
+    buffer, flags = ctypes.create_string_buffer(_STATX.size), _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC
+    try:
+        _call("statx", ctypes.c_int, fd, b"", flags, _STATX_BASIC_STATS, buffer)
+    except OSError:
+        return os.fstat(fd)
+    nlink, uid, gid, mode, ino, size, blocks, *times, major, minor = _STATX.unpack(buffer.raw)
+    fields = {"st_blocks": blocks}
+    for kind, seconds, rest_ns in zip("acm", times[::2], times[1::2], strict=True):
+        fields[f"st_{kind}time_ns"] = seconds * 10**9 + rest_ns
+    basic = mode, ino, os.makedev(major, minor), nlink, uid, gid, size, times[0], times[4], times[2]
+    return os.stat_result(basic, fields)
+
+
+def close_outside_loop(fd: int) -> None:
+    """Closes a file of a network filesystem, which may wait for its server. Finalizers may call it."""
+
+    def close() -> None:
+        with contextlib.suppress(OSError):  # only a sync reports failed writes
+            os.close(fd)
+
+    if threading.get_ident() == threading.main_thread().ident:
+        with contextlib.suppress(RuntimeError):  # the process limit allows no thread
+            _thread.start_new_thread(close, ())
+            return
+    close()
 
 
 def copy_file_range(

@@ -21,7 +21,7 @@ from typing import TypeVar
 
 import trio
 
-from fs.syscalls import open_if_cached
+from fs.syscalls import close_outside_loop, open_if_cached
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, SpaceUse
 
@@ -33,6 +33,7 @@ SLOW_S = 5.0  # while a call has taken longer, the disk gets no new files
 FAILED_S = 60.0  # nor for this long after an error
 HUNG_S = 20.0  # then running downloads give up too
 FULL_S = 5.0  # the disk counts as full for this long after a file did not fit
+SYNC_S = 60.0  # a sync may take this long, plus the time for its bytes
 THREADS = 16
 _READ_ONLY = (errno.EROFS, errno.EPERM, errno.EACCES)
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -44,6 +45,7 @@ class Disk:
     def __init__(self, path: str, limit_of: Callable[[int], int]) -> None:
         self.path = path
         self.errors = 0
+        self.hung_s, self.create_s, self.sync_s = HUNG_S, SLOW_S, SYNC_S
         self.is_used = True  # False: it is known to have no files
         self._limit_of = limit_of
         self._limit_bytes: int | None = None  # known after the first probe
@@ -73,7 +75,7 @@ class Disk:
     @property
     def has_failed(self) -> bool:
         """Whether it is worse than slow. A busy disk can be that for some seconds."""
-        return bool(self._problem(HUNG_S))
+        return bool(self._problem(self.hung_s))
 
     def _problem(self, patience_s: float) -> str:
         now_s, (text, failed_s) = time.monotonic(), self._failure
@@ -212,9 +214,11 @@ class Disk:
             try:
                 return call(duplicate)
             finally:
-                close()  # NFS reports a failed write here
+                close.detach()
+                os.close(duplicate)  # NFS reports a failed write here
 
-        close = weakref.finalize(call_and_close, os.close, duplicate)  # if no thread starts
+        # if no thread starts
+        close = weakref.finalize(call_and_close, close_outside_loop, duplicate)
         return await self.run(call_and_close)
 
     def _timed(self, call: Callable[[], T]) -> T:

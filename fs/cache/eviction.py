@@ -462,7 +462,7 @@ class Evictor:
                 "the backing file of inode %d is missing; its contents are in the object store", ino
             )
             fd = os.open(os.devnull, os.O_RDONLY)
-        freed_bytes = os.fstat(fd).st_blocks * BLOCK_BYTES
+        freed_bytes = self._arena.fstat(fd).st_blocks * BLOCK_BYTES
         self._options.fault("evict:before_commit")
         with self._index.transaction():
             self._index.set_cached(ino, 0, 0)
@@ -473,6 +473,9 @@ class Evictor:
         self._owner.on_evicted(ino)
         self.evicted_files += 1
         self.evicted_bytes += freed_bytes
+        if self._arena.is_in_store(fd):
+            self._arena.reclaimer.close(fd)
+            return freed_bytes
         with trio.CancelScope(shield=True):  # the caller may have been cancelled
             # closing the last descriptor frees the memory, which takes a while for a large file
             await run_in_thread(os.close, fd)

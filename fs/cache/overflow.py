@@ -4,7 +4,9 @@ Invariants:
 - The store gets no call for it except statfs, until the first file does not fit into RAM.
 - It offers no free space, so that no replica and no cached file is planned for it. Only a write shows whether a quota
   has room.
-- A slow answer is no error, because shared filesystems often pause. So the event loop waits for an open or a stat.
+- A slow answer is no error, because shared filesystems often pause.
+- Each file stays open. The event loop gets duplicates of that descriptor, and the status that the kernel has cached.
+  New times stay in memory until a thread has stored them.
 - Before a close or an fsync returns, the symlink `FILE.closed` records the file's path. A later job deletes only files
   without that record: the others may be the only copy of a save.
 - The worker makes all writes. Changes and written bytes are counted, because the times of such a filesystem may be
@@ -16,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import math
 import os
 import re
 import secrets
@@ -25,7 +28,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -34,7 +37,7 @@ from fs.errors import FsError
 from fs.storage.base import HIDDEN
 from fs.storage.directory.tree import Tree
 from fs.storage.object_metadata import name_of_part
-from fs.syscalls import libc
+from fs.syscalls import cached_fstat, close_outside_loop, libc
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, SpaceUse
 
@@ -78,6 +81,14 @@ def _keep_only_closed(directory: Path, *, keeps_open: bool) -> int:
     return sum(file.lstat().st_size for file in directory.glob(f"*{SUFFIX}"))
 
 
+class _Times(NamedTuple):
+    """Times that the store does not show yet. Unless they are given, its own replace them at the next sync."""
+
+    atime_ns: int
+    mtime_ns: int
+    are_given: bool
+
+
 class Overflow(Disk):
     """The directory *path*, which may not exist yet. `last_error`: why the store has refused the latest file."""
 
@@ -94,6 +105,68 @@ class Overflow(Disk):
         self._tree = Tree(bytes(Path(path).parents[1]))
         self._store_space: SpaceUse | None = None
         self._space_asked = trio.Event()
+        self._kept: dict[str, int] = {}  # descriptors
+        self._times: dict[str, _Times] = {}
+        self._lock = threading.Lock()  # for both; no thread holds it during a call to the store
+
+    def outwait_pauses(self) -> None:
+        """Lets no call count as failed because it takes long."""
+        self.hung_s = self.create_s = self.sync_s = math.inf
+
+    # files without a call to the store
+
+    def reopen(self) -> None:
+        """Opens the files of an earlier worker. Blocks."""
+        with contextlib.suppress(OSError):
+            for name in os.listdir(self._directory()) if self.is_used else ():
+                if name.endswith(SUFFIX):
+                    self._kept[name] = super().open(name, os.O_RDWR)
+
+    def close(self) -> None:
+        while self._kept:
+            os.close(self._kept.popitem()[1])
+        super().close()
+
+    def _use_kept(self, name: str, call: Callable[[int], T]) -> T | None:
+        """Calls a function with the descriptor of a file. None in a thread, which asks the store itself."""
+        with self._lock:
+            is_kept = name in self._kept and threading.get_ident() == self._loop_thread
+            return call(self._kept[name]) if is_kept else None
+
+    def open(self, name: str, flags: int) -> int:
+        fd = self._use_kept(name, os.dup)
+        return super().open(name, flags) if fd is None else fd
+
+    def stat(self, name: str) -> os.stat_result:
+        times = self._times.get(name)  # first: a thread may be storing them
+        status = self._use_kept(name, cached_fstat) or super().stat(name)
+        written_blocks = -(-min(self.size_of(name), status.st_size) // BLOCK_BYTES)
+        fields = {field: getattr(status, field) for field in _EXTRA_FIELDS}
+        if times is not None:
+            fields["st_atime_ns"], fields["st_mtime_ns"] = times[:2]
+        return os.stat_result(status, fields | {"st_blocks": max(status.st_blocks, written_blocks)})
+
+    def set_times(self, name: str, atime_ns: int, mtime_ns: int) -> None:
+        with self._lock:
+            self._times[name] = _Times(atime_ns, mtime_ns, are_given=True)
+
+    def note_write(self, name: str, now_ns: int) -> None:
+        with self._lock:
+            self._times[name] = _Times(now_ns, now_ns, are_given=False)
+
+    async def store_times(self, name: str) -> None:
+        """Gives a closed file its new times, if the store allows it."""
+        if (times := self._times.get(name)) is not None:
+            await self.run(partial(super().set_times, name, times.atime_ns, times.mtime_ns))
+            await self.run(partial(self._forget_times, name, times))
+
+    def _forget_times(self, name: str, times: _Times | None) -> None:
+        """Lets the kernel cache the status that replaces *times*. Call it in a thread."""
+        with contextlib.suppress(OSError):
+            os.lstat(name, dir_fd=self._directory())
+        with self._lock:
+            if self._times.get(name) is times:
+                self._times.pop(name, None)
 
     # the space of the store
 
@@ -132,8 +205,10 @@ class Overflow(Disk):
                 self._recorded[name] = key
 
     def write_back(self, name: str) -> OSError | None:
+        times = self._times.get(name)
         if failure := super().write_back(name):
             return failure
+        self._forget_times(name, None if times and times.are_given else times)
         try:
             self.record_key(name)
         except OSError as error:
@@ -211,21 +286,21 @@ class Overflow(Disk):
     def _briefly(self, kind: str, call: Callable[[], object]) -> None:
         call()
 
-    def stat(self, name: str) -> os.stat_result:
-        status = super().stat(name)
-        written_blocks = -(-min(self.size_of(name), status.st_size) // BLOCK_BYTES)
-        fields = {field: getattr(status, field) for field in _EXTRA_FIELDS}
-        return os.stat_result(status, fields | {"st_blocks": max(status.st_blocks, written_blocks)})
-
     def create(self, name: str) -> None:
         with self._creating:  # the user may have deleted the directory since the last file
             with self._tree.directory(f"{HIDDEN}/") as hidden:
                 Path(os.fsdecode(hidden), Path(self.path).name).mkdir(mode=0o700, exist_ok=True)
             self._touch()
         super().create(name)
+        self._kept[name] = super().open(name, os.O_RDWR)
         self.last_error = ""
 
     def delete(self, name: str) -> None:
+        with self._lock:
+            self._times.pop(name, None)
+            fd = self._kept.pop(name, None)
+        if fd is not None:
+            close_outside_loop(fd)
         with contextlib.suppress(FileNotFoundError):  # the directory could not be created
             super().delete(name)
             with self._recording:

@@ -30,6 +30,8 @@ FEW_BYTES = 1 << 20
 class OverflowSpiller(Spiller):
     """Uses the overflow for writers that RAM has no room for. `run` must be running."""
 
+    _moves = 0  # also those that still create their file
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         # a dead worker may have changed these
         writing = self._open_files.writing_inodes()
@@ -57,6 +59,18 @@ class OverflowSpiller(Spiller):
         most_bytes = self._arena.space().size_bytes + self._open_files.pins.deleted_bytes()
         return size_bytes / MARGIN > most_bytes and await super().begin_on_disk(ino, 0)
 
+    @property
+    def is_moving(self) -> bool:
+        is_creating = self._moves > len(self._moving) and not self.disk.is_full
+        return super().is_moving or (is_creating and self.disk.create_s == float("inf"))
+
+    async def _move(self, name: str, size_bytes: int) -> bool:
+        self._moves += 1
+        try:
+            return await super()._move(name, size_bytes)
+        finally:
+            self._moves -= 1
+
     def is_stuck(self, ino: int) -> bool:
         return self._arena.is_on_disk(ino) and ino not in self._moving and self.disk.is_refusing
 
@@ -80,6 +94,11 @@ class OverflowSpiller(Spiller):
         )
         if overflow is not None and file and keys and overflow.note_key(file, keys[0]):
             await overflow.run(partial(overflow.record_key, file))
+
+    async def _store_times(self, name: str) -> None:
+        overflow, file = self._arena.overflow, self._places.file_of(name)
+        if overflow is not None and file and not self._open_files.is_open(ino_of(name)):
+            await overflow.store_times(file)
 
     async def _move_writers(self) -> None:
         patience_s = min(PATIENCE_S, self._options.full_wait_s / 2)
@@ -129,5 +148,6 @@ class OverflowSpiller(Spiller):
             for ino in closed:
                 with contextlib.suppress(OSError):
                     await self._record_key(ino, data_name(ino))  # it may have been renamed
+                    await self._store_times(data_name(ino))
             if closed:
                 await self._evictor.evict_if_durable(closed)

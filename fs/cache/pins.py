@@ -12,7 +12,7 @@ Invariants:
 - A pin is an open descriptor of the backing file. The memory of a deleted or replaced file is therefore free when its
   last pin is closed, at the latest when the worker ends.
 - Before a pinned file that is not open is truncated to length 0, it gets a new backing file. Before any other change,
-  up to `COPY_BYTES` are copied; a larger version is lost.
+  up to `COPY_BYTES` are copied; a larger version is lost, as is one in the overflow.
 - A pin only reads. A program may have mapped the same contents, also after their deletion (fs.cache.arena).
 """
 
@@ -78,7 +78,7 @@ class HeldVersions:
 
     def size_of(self, version: VersionId, fd: int) -> int:
         """Returns the size of a version that is open as *fd*."""
-        return self._sizes.get(version) or os.fstat(fd).st_size
+        return self._sizes.get(version) or self._arena.fstat(fd).st_size
 
     def hold_as(self, version: VersionId, held: VersionId) -> None:
         """Holds a held version under a second id."""
@@ -165,7 +165,7 @@ class HeldVersions:
         """Gives the held versions of a file their own memory, before the file is changed in place."""
         arena, places = self._arena, self._places
         with contextlib.suppress(OSError), arena.opened(node, os.O_RDONLY) as fd:
-            size_bytes = os.fstat(fd).st_size
+            size_bytes = arena.fstat(fd).st_size
             async with arena.new_contents(size_bytes) as new:
                 if places.file_of(new) or size_bytes < arena.space().free_bytes // 2:
                     await run_in_thread(_copy_file, fd, places.open(new, os.O_WRONLY))
@@ -260,7 +260,7 @@ class Pin:
     @property
     def is_deleted(self) -> bool:
         """Whether only pins still use the memory."""
-        return os.fstat(self.fd).st_nlink == 0
+        return self._pins.arena.fstat(self.fd).st_nlink == 0
 
     def share(self) -> Pin:
         """Adds a user, who must call `close` as well."""
@@ -302,10 +302,11 @@ class Pins:
         pin = Pin(self, attr, fd)
         self._by_ino.setdefault(attr.ino, []).append(pin)
         if has_writers:
-            status = os.fstat(fd)
+            is_in_store = self.arena.is_in_overflow(attr.ino)
+            status = self.arena.stat(attr.ino) if is_in_store else os.fstat(fd)
             if (status.st_size, status.st_mtime_ns) != (attr.size, attr.mtime_ns):
                 pin.is_lost = True
-            elif attr.size <= COPY_BYTES:
+            elif attr.size <= COPY_BYTES and not is_in_store:
                 self._copy(pin)
             if pin.is_lost:
                 pin.close()
@@ -333,7 +334,7 @@ class Pins:
         for pin in self._by_ino.get(ino, ()):
             if pin.is_copy or pin.is_deleted:
                 continue
-            if pin.attr.size <= COPY_BYTES:
+            if pin.attr.size <= COPY_BYTES and not self.arena.is_in_store(pin.fd):
                 self._copy(pin)
             else:
                 pin.is_lost = True
@@ -384,7 +385,11 @@ class Pins:
         """Records that the contents *old* have moved from RAM to the file *fd*, so that nothing keeps their memory."""
         self.held.note_move(old.st_ino)
         for pin in (pin for pins in self._by_ino.values() for pin in pins):
-            if os.path.samestat(os.fstat(pin.fd), old):
+            if not os.path.samestat(self.arena.fstat(pin.fd), old):
+                continue
+            if self.arena.is_in_store(fd):
+                self.arena.reclaimer.replace(pin.fd, fd)
+            else:
                 with open(f"/proc/self/fd/{fd}", "rb", 0) as read_only:
                     self.arena.reclaimer.replace(pin.fd, read_only.fileno())
 
@@ -412,7 +417,10 @@ class Pins:
         """Gives up the pins of a file's present contents, which are about to be evicted."""
         for pin in self._by_ino.get(ino, ()):
             with contextlib.suppress(FileNotFoundError):
-                if not pin.is_lost and os.fstat(pin.fd).st_ino == self.arena.stat(ino).st_ino:
+                if (
+                    not pin.is_lost
+                    and self.arena.fstat(pin.fd).st_ino == self.arena.stat(ino).st_ino
+                ):
                     self._release_memory(pin)
 
     def _deleted(self) -> list[Pin]:
@@ -422,6 +430,8 @@ class Pins:
 
     def _release_memory(self, pin: Pin) -> None:
         pin.is_lost = True
+        if self.arena.is_in_store(pin.fd):
+            return
         with open(os.devnull, "r+b", 0) as null:
             self.arena.reclaimer.replace(pin.fd, null.fileno())
 

@@ -27,10 +27,11 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from fs.cache.disk import SLOW_S, SUFFIX, THREADS, Disk
+from fs.cache.disk import SUFFIX, THREADS, Disk
 from fs.cache.overflow import Overflow, is_overflow_path
 from fs.cache.reclaimer import Reclaimer
 from fs.errors import FsError
+from fs.syscalls import cached_fstat
 from fs.threads import run_in_thread
 
 DISK_LINK = "disk"  # mount.system.disk_dir makes it
@@ -38,7 +39,7 @@ NEW, TRASH, SUMS = "new", "trash", "sums"
 USED = "overflowed"  # exists once the overflow may have files
 FAILED = "failed"  # in place of a checksum
 FAILED_WRITE = "the disk has failed to write it"
-SYNC_S, SYNC_BYTES_S = 60.0, 5 << 20  # a sync may take this long, plus its file at this rate
+SYNC_BYTES_S = 5 << 20  # the slowest sync of a disk that works
 
 
 class Places:
@@ -79,7 +80,7 @@ class Places:
             return None
 
     def is_in_ram(self, fd: int) -> bool:
-        return self.disk is None or os.fstat(fd).st_dev == self._device
+        return self.disk is None or not self.disk.is_used or cached_fstat(fd).st_dev == self._device
 
     def lstat(self, name: str) -> os.stat_result:
         """Returns the identity and link count of the contents, and the RAM that they use."""
@@ -185,7 +186,7 @@ class Places:
         try:
             is_created = False
             try:
-                with trio.move_on_after(SLOW_S):
+                with trio.move_on_after(disk.create_s):
                     await disk.run(create)
                     is_created = True
             except OSError as error:
@@ -233,7 +234,9 @@ class Places:
                 if self._sum_of(file) != FAILED and (error := disk.write_back(file)):
                     self._record_failure(name, file, error)
 
-        timeout_s = SYNC_S + disk.size_of(file) / SYNC_BYTES_S if has_deadline else float("inf")
+        timeout_s = (
+            disk.sync_s + disk.size_of(file) / SYNC_BYTES_S if has_deadline else float("inf")
+        )
         with trio.move_on_after(timeout_s) as scope:
             await run_in_thread(write_back, abandon_on_cancel=True, limiter=self._sync_limiter)
         if scope.cancelled_caught:

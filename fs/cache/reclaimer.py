@@ -22,6 +22,7 @@ from functools import partial
 
 import trio
 
+from fs.syscalls import close_outside_loop
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES
 
@@ -33,7 +34,8 @@ THREAD_WAIT_S = 1.0  # if the process limit allows no thread
 class Reclaimer:
     """Closes and truncates large files outside the event loop. *queued* counts the files given to the thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_in_store: Callable[[int], bool] = lambda fd: False) -> None:
+        self._is_in_store = is_in_store
         self.queued = 0
         self._fds: list[int] = []
         self._loop_thread: int | None = None
@@ -61,7 +63,10 @@ class Reclaimer:
             self._next_batch.set()
 
     def close(self, fd: int, *, is_owed: bool = False) -> None:
-        """Closes a descriptor of a backing file; later, if the file is large and deleted."""
+        """Closes a descriptor of a backing file; later, if the file is large and deleted, or in the overflow."""
+        if self._is_in_store(fd):
+            close_outside_loop(fd)
+            return
         if threading.get_ident() == self._loop_thread and len(self._fds) < MAX_QUEUED:
             status = os.fstat(fd)
             if not status.st_nlink and status.st_blocks * BLOCK_BYTES >= LARGE_BYTES:

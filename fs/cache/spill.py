@@ -364,7 +364,9 @@ class Spiller:
                 digests = await self._new_digests(ino, source) if to_disk else None
                 fault("spill:verified")
                 now = self._status(name)
-                is_same = (now.st_size, now.st_mtime_ns) == (before.st_size, before.st_mtime_ns)
+                # the sync of an overflow can round the time, but the watch sees all writes there
+                has_time = now.st_mtime_ns == before.st_mtime_ns or self._arena.is_in_overflow(ino)
+                is_same = has_time and now.st_size == before.st_size
                 if watch.is_changed or not is_same or self._identity(name) != identity:
                     return False
                 if not self._switch(name, new, checksum if to_disk else None):
@@ -444,13 +446,16 @@ class Spiller:
                 return False
             if not self._open_files.has_writers(ino):
                 places.seal(new, checksum)
-        with open(places.open(new, os.O_RDWR), "rb", 0) as file:
+        fd = places.open(new, os.O_RDWR)
+        try:
             for each in sorted(names):
                 places.redirect(each, new)
                 self._options.fault("spill:named")
-            self._owner.on_moved(ino, file.fileno())
+            self._owner.on_moved(ino, fd)
             if checksum is not None:
-                pins.note_move(old, file.fileno())
+                pins.note_move(old, fd)
+        finally:
+            self._arena.reclaimer.close(fd)
         return True
 
     def _record(self, ino: int, blocks: int, digests: Digests | None) -> None:

@@ -100,7 +100,9 @@ class BackingFiles:
 
     def follow_move(self, ino: int, fd: int) -> None:
         """Follows a file that has moved between RAM and the local disk. *fd*: its new backing file."""
-        if ino in self._fds:
+        if ino in self._fds and self.arena.is_in_store(self._fds[ino]):
+            self.arena.reclaimer.close(self._fds.pop(ino))  # threads have their own descriptors
+        elif ino in self._fds:
             self.arena.reclaimer.replace(self._fds[ino], fd)
 
     def prepare_release(self, ino: int) -> None:

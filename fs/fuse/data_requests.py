@@ -81,7 +81,7 @@ class DataRequests:
         self._admission = None if cache is None else cache.admission
         self._on_answered = on_answered
         self._send_bytes = backings.sender.send
-        self._limiter = trio.CapacityLimiter(4)
+        self._limiter, self._disk_limiter = trio.CapacityLimiter(4), trio.CapacityLimiter(4)
         self._blocked_bytes = 0
         self._nursery: trio.Nursery
 
@@ -152,7 +152,10 @@ class DataRequests:
             return False
         elif attr.cached:
             self._read(unique, request)
-        elif (found := fetcher.cached_range(attr.ino, offset, size)) is not None:
+        elif (
+            not self._arena.is_in_overflow(attr.ino)
+            and (found := fetcher.cached_range(attr.ino, offset, size)) is not None
+        ):
             self._send_bytes(unique, found.fd, offset, found.length)
         else:
             self.block(self._fetch, unique, request)
@@ -205,6 +208,8 @@ class DataRequests:
 
     def _permit_blocks(self, ino: int, offset: int, size: int) -> Permit | None:
         assert self._cache is not None
+        if self._arena.is_in_overflow(ino):
+            return None
         held = contextlib.ExitStack()
         lent = self._cache.fetcher.lend_blocks(ino, offset, size, held)
         return None if lent is None else Permit(lent.fd, lent.offsets, lent.is_current, held)
@@ -225,8 +230,17 @@ class DataRequests:
         assert self._cache is not None
         fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
         found = await self._cache.fetcher.fetch_range(fh & FH_INO_MASK, offset, size)
-        if found is None:
+        if found is None and self._is_on_disk(request):
+            await self._read_disk(unique, request, protocol.READ)
+        elif found is None:
             self._read(unique, request)
+        elif (
+            self._arena.overflow and self._is_on_disk(request) and self._arena.is_in_store(found.fd)
+        ):
+            data = await self._arena.overflow.run_with_file(
+                found.fd, lambda fd: os.pread(fd, found.length, offset)
+            )
+            self._reply(unique, data)
         else:
             self._send_bytes(unique, found.fd, offset, found.length)
 
@@ -400,7 +414,8 @@ class DataRequests:
     ) -> None:
         """Answers with the result of *call*, which runs in a thread when there is space for the range it writes."""
         with self._arena.opened(ino, os.O_RDONLY) as fd:
-            size = 0 if length == 0 or _is_allocated(fd, offset, length) else length
+            may_check = length and not self._arena.is_in_store(fd)
+            size = 0 if may_check and _is_allocated(fd, offset, length) else length
         admission = self._admission
         deadline_s = trio.current_time() + (0.0 if admission is None else admission.full_wait_s)
         may_wait = admission is not None and not admission.exceeds_arena(ino, size)
@@ -410,8 +425,9 @@ class DataRequests:
             try:
                 if not self._arena.is_on_disk(ino) and not self._arena.admit(size):
                     raise OSError(errno.ENOSPC, "the arena is full")
+                limiter = self._disk_limiter if self._arena.is_on_disk(ino) else self._limiter
                 with self._arena.changing(ino):
-                    self._reply(unique, await run_in_thread(call, limiter=self._limiter))
+                    self._reply(unique, await run_in_thread(call, limiter=limiter))
                 return
             except OSError as error:
                 if error.errno not in _NO_SPACE:

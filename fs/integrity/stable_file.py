@@ -93,7 +93,7 @@ class StableFile:
         except FileNotFoundError:
             raise BackingFileMissing("the backing file is missing") from None
         try:
-            if (size := os.fstat(fd).st_size) != self.attr.size:
+            if (size := self._open_files.arena.fstat(fd).st_size) != self.attr.size:
                 raise BackingFileMissing(f"{size} of {self.attr.size} bytes are in memory")
             yield fd
         finally:
@@ -107,7 +107,7 @@ class StableFile:
         """
         with self.opened() as fd:
             now = self._index.attr(self.attr.ino)
-            if now is None or os.fstat(fd).st_mtime_ns != now.mtime_ns:
+            if now is None or self._open_files.arena.fstat(fd).st_mtime_ns != now.mtime_ns:
                 return True
             if self.attr.ino in self._open_files.outside:
                 return True

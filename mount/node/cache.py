@@ -63,6 +63,8 @@ class Cache:
             copies = core.objects
             reader = resources.store if resources.claim is None else resources.claim.store
         is_patient = resources.claim is not None and core.patience.full_wait_s == math.inf
+        if is_patient and resources.arena.overflow is not None:
+            resources.arena.overflow.outwait_pauses()
         self.manager = CacheManager(
             core.index,
             core.open_files,

@@ -75,6 +75,8 @@ def open_resources(
         disk_limit=settings.disk_bytes,
         pools=Pools(run_dir, settings, has_tmpfs=arguments["bound_bytes"] is None).measure,
     )
+    if arena.overflow is not None:
+        arena.overflow.reopen()
     if not settings.cluster:
         require_no_cluster(index)
     store = None

@@ -8,6 +8,7 @@ from fs.storage.base import ObjectInfo
 from fs.storage.directory.appending import has_checksums
 from fs.storage.directory.attributes import version_of
 from fs.storage.object_metadata import parse_metadata
+from fs.syscalls import close_outside_loop
 
 
 class OpenObject:
@@ -34,4 +35,4 @@ class OpenObject:
         return os.pread(self._fd, size, offset), os.fstat(self._fd).st_size
 
     def __del__(self) -> None:
-        os.close(self._fd)
+        close_outside_loop(self._fd)

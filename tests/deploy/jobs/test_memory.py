@@ -251,13 +251,8 @@ if subprocess.run(["ckptfs", "wait", "--timeout", "15", "."]).returncode:
         raise TimeoutError(output)
 
 
-BLOCKS_LOOP = pytest.mark.xfail(
-    strict=True, raises=TimeoutError, reason="the event loop makes calls to files in the overflow"
-)
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("mib", [2, pytest.param(24, marks=BLOCKS_LOOP)])
+@pytest.mark.parametrize("mib", [2, 24])
 def test_hung_store_does_not_stop_writes_to_memory(site, request, mib):
     disk = LoopDisk(site.base, 128 * MIB)
     request.addfinalizer(disk.close)
@@ -275,8 +270,7 @@ def test_hung_store_does_not_stop_writes_to_memory(site, request, mib):
         is_written = "written" in task.output
     task.succeeds()
     assert (site.store / "large.pt").stat().st_size == mib * MIB
-    if not is_written:
-        raise TimeoutError("the write has waited for the store")
+    assert is_written, "the write has waited for the store"
 
 
 @pytest.mark.long
