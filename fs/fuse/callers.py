@@ -6,12 +6,18 @@ call differ. Reading them requires permission to trace the process, which root h
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import struct
 from typing import NamedTuple
 
 PATH_BYTES = 4096
-_SIGKILL_BIT = 1 << 8
+# without a handler, these are ignored or stop the process
+_NOT_FATAL = sum(
+    1 << (signal.Signals[f"SIG{name}"] - 1)
+    for name in "CHLD CONT URG WINCH STOP TSTP TTIN TTOU".split()
+)
 
 
 class _Call(NamedTuple):
@@ -96,14 +102,30 @@ def _read_string(memory: int, address: int) -> bytes:
 
 
 def is_dying(pid: int) -> bool:
-    """Returns whether a thread has a pending SIGKILL."""
+    """Returns whether a pending signal will end a thread. The kernel does not turn each of them into SIGKILL."""
+    pending, handled = _signal_masks(pid)
+    return bool(pending & ~handled & ~_NOT_FATAL)
+
+
+def has_ctrl_c(pid: int) -> bool:
+    """Returns whether SIGINT waits for the end of a thread's system call."""
+    if not _signal_masks(pid)[0] & 1 << (signal.SIGINT - 1):
+        return False
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/syscall", "rb") as file:
+        return not file.read().startswith(b"-1")  # a page fault, whose failure would be SIGBUS
+    return True
+
+
+def _signal_masks(pid: int) -> tuple[int, int]:
+    """Returns the signals that a thread will take when its call returns, and those with a handler."""
     try:
         with open(f"/proc/{pid}/status", "rb") as file:
-            lines = file.read().splitlines()
-    except OSError:
-        return False
-    pending = [line for line in lines if line.startswith((b"SigPnd:", b"ShdPnd:"))]
-    return any(int(line.split()[1], 16) & _SIGKILL_BIT for line in pending)
+            fields = dict(line.partition(b":")[::2] for line in file)
+        names = b"SigPnd", b"ShdPnd", b"SigBlk", b"SigIgn", b"SigCgt"
+        own, shared, blocked, ignored, handled = (int(fields[name], 16) for name in names)
+    except (OSError, KeyError):
+        return 0, 0
+    return (own | shared) & ~blocked & ~ignored, handled
 
 
 def program_of(pid: int) -> tuple[int, bytes] | None:

@@ -24,7 +24,6 @@ import trio
 
 from fs.fuse import protocol
 from fs.fuse.backing import BackingFiles
-from fs.fuse.callers import is_dying
 from fs.fuse.dirty_pages import has_mapping, write_back
 from fs.posix.lock_queue import Claim, Signals
 from fs.posix.lock_ranges import LAST_BYTE, Range
@@ -62,7 +61,6 @@ class LockRequests:
         self._locks = locks
         self._backings = backings
         self._on_answered = on_answered
-        self._replayed_pids: dict[int, int] = {}
         self._closing: dict[int, Claim] = {}  # by the number of the RELEASE
         self._releasing: dict[int, tuple[int, int]] = {}  # the same for fcntl: node id and opening
         self._records = locks.records
@@ -77,7 +75,7 @@ class LockRequests:
     def serve(self, unique: int, request: memoryview, *, is_replayed: bool, is_busy: bool) -> bool:
         """Answers a request, or starts its task and returns False.
 
-        *is_replayed*: a dead worker has read it, and maybe its INTERRUPT too. *is_busy*: other requests are unanswered.
+        *is_replayed*: a dead worker has read it. *is_busy*: other requests are unanswered.
         """
         lock = protocol.parse_lock(request)
         is_repeated = is_replayed or bool(unique & protocol.RESENT_UNIQUE)
@@ -91,8 +89,6 @@ class LockRequests:
             self._on_answered(unique)
             return True
         self._start(unique, partial(self._after_stores, lock, protocol.pid_of(request), execute))
-        if is_replayed:
-            self._replayed_pids[unique] = protocol.pid_of(request)
         return False
 
     def _try_at_once(self, lock: protocol.LockRequest) -> bool:
@@ -165,7 +161,6 @@ class LockRequests:
         )
         self._on_answered(unique)
         del self._running[unique]
-        self._replayed_pids.pop(unique, None)
 
     async def _flock(
         self,
@@ -234,12 +229,6 @@ class LockRequests:
     def interrupt(self, unique: int) -> None:
         if unique in self._running:
             self._running[unique].deliver()
-
-    def interrupt_dying(self) -> None:
-        """Ends the replayed requests of processes that have received SIGKILL."""
-        for unique, pid in self._replayed_pids.items():
-            if is_dying(pid):
-                self.interrupt(unique)
 
     # the last close of an open file
 

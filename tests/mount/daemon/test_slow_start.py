@@ -32,7 +32,9 @@ END
 """
 
 
-def start(base: Path, waits_s: float, end: str) -> tuple[str, list[str]]:
+def start(
+    base: Path, waits_s: float, end: str, *, is_patient: bool = False
+) -> tuple[str, list[str]]:
     """Starts a supervisor that fails. Returns its log and its messages to systemd."""
     worker = base / "worker.py"
     worker.write_text(WORKER.replace("END", end))
@@ -43,6 +45,7 @@ def start(base: Path, waits_s: float, end: str) -> tuple[str, list[str]]:
         "worker": {"settings": {"name": "t", "log_format": "text", "log_level": "info"}},
         "ready_fd": None,
         "foreground": True,
+        "is_patient": is_patient,
         "is_new": False,
     }
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -67,6 +70,11 @@ def test_progress_extends_the_start_timeout(tmp_path: Path) -> None:
     log, received = start(tmp_path, 6, 'link.send(b\'{"type": "failed", "error": "the end"}\')')
     assert "not mounted: the end" in log
     assert "EXTEND_TIMEOUT_USEC=6000000" in received
+
+
+def test_worker_of_a_job_may_be_silent_for_any_time(tmp_path: Path) -> None:
+    log, _ = start(tmp_path, 0.1, "sys.exit(1)", is_patient=True)
+    assert "the worker exited during start-up" in log
 
 
 def test_start_without_progress_times_out(tmp_path: Path) -> None:
