@@ -288,6 +288,13 @@ class Supervisor:
             if self.systemd.is_watched:
                 self.systemd.notify("WATCHDOG=1")
             self._tick(now_s)
+            limit_s = self.config["give_up_s"] + self.config["umount_drain_s"]
+            if self.is_job and self._dead_s(now_s) > limit_s:
+                # The job waits while this process lives. A dead mount keeps its writes from the directory below.
+                log.error("cannot start a worker; the mount ends, and its files stay in RAM")
+                self.standby.stop()
+                self.pool.kill_all()
+                return 1
             self.agent.tick(now_s)
             if self.mounted and not (self.shutdown.is_detached or self.shutdown.is_handed_over):
                 self.store.give(self.device_fd)
@@ -424,12 +431,16 @@ class Supervisor:
                 worker.kill()
         else:
             self._check_alive(worker, now_s)
-        dead_s = now_s - (self.dead_since_s or now_s)
-        if self.is_patient:  # only the delays between failed starts count, and no time of a pause
-            dead_s = sum(map(_retry_delay_s, range(1, self.failures)))
-        if self.pool.active is None and self.refusal is None and dead_s > self.config["give_up_s"]:
+        if self.refusal is None and self._dead_s(now_s) > self.config["give_up_s"]:
             self.refusal = RequestRefusal(self.device_fd, self.epoll, self.run_dir)
             self.refusal.begin()
+
+    def _dead_s(self, now_s: float) -> float:
+        """Returns for how long no worker could start; 0 while one runs."""
+        if self.pool.active is None and self.is_patient:
+            # only the delays between failed starts count, and no time of a pause
+            return sum(map(_retry_delay_s, range(1, self.failures)))
+        return 0.0 if self.pool.active else now_s - (self.dead_since_s or now_s)
 
     def _check_alive(self, worker: Worker, now_s: float) -> None:
         if self.spares_paused and now_s - self.last_pong_s > 2 * TICK_S and self._is_paused(worker):

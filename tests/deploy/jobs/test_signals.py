@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import sys
+import time
 
 import pytest
 
@@ -127,3 +128,32 @@ def test_job_outlives_its_supervisors(site, layout):
     assert (site.store / "open").read_text() == "1\n2\n"
     assert (site.store / "step_2/w.pt").read_text() == "2\n"
     assert site.is_released() and site.leftovers() == []
+
+
+@pytest.mark.long
+def test_call_waits_for_a_paused_worker_and_its_paused_standby(site):
+    task = site.start(f"echo ready; await go; {SAVE.format(1)}")
+    task.until_printed("ready")
+    wait_until(lambda: state_of(task)["standby_pid"], "the standby")
+    before = state_of(task)
+    for name in ("standby_pid", "worker_pid"):
+        os.kill(before[name], signal.SIGSTOP)
+    site.flag("go")
+    time.sleep(45)  # longer than hang_timeout_s and give_up_s together
+    os.kill(before["standby_pid"], signal.SIGCONT)
+    task.succeeds()
+    assert (site.store / "step_1/w.pt").exists()
+
+
+@pytest.mark.long
+def test_worker_that_cannot_start_ends_the_job(site):
+    task = site.start(f"echo ready; await go; {SAVE.format(1)}", CKPTFS_UMOUNT_DRAIN_S=10)
+    task.until_printed("ready")
+    table = next(task.node.run_dir.glob("job-*/index/opens"))
+    table.unlink()
+    table.mkdir()
+    os.kill(state_of(task)["worker_pid"], signal.SIGKILL)
+    wait_until(lambda: not state_of(task)["worker_pid"], "the death of the worker")
+    site.flag("go")
+    assert task.wait() == 6 and "Input/output error" in task.output
+    assert "the mount has ended early" in task.output
