@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 import secrets
@@ -54,7 +55,8 @@ _AWAITED = {
 class OtherStarts:
     """Follows the starts in *notes* that matter to *me*. Create it before the nodes meet.
 
-    `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist.
+    `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist,
+    with the time of that proof.
     """
 
     def __init__(self, notes: StartNotes, me: JobStart, claim: JobClaim) -> None:
@@ -62,7 +64,7 @@ class OtherStarts:
         self._me = me
         self._claim = claim
         self._silences: dict[str, Silence] = {}
-        self.paused: set[str] = set()
+        self.paused: dict[str, float] = {}
         self._knock_s = 0.0
         self.earlier: set[str] = set()
         with contextlib.suppress(OSError):
@@ -73,7 +75,7 @@ class OtherStarts:
         beating = {
             name for name, one in self._silences.items() if one.was_broken_within(2 * BEAT_S)
         }
-        return beating | self.paused
+        return beating | self.paused.keys()
 
     def _look(self) -> list[JobStart]:
         starts = []
@@ -94,9 +96,15 @@ class OtherStarts:
             return True
         silence = self._silences.setdefault(start.id, Silence())
         silence.note(sighting.touched_s)
-        self.paused.discard(start.id)
+        if (
+            silence.is_overdue
+            and time.monotonic() < self.paused.get(start.id, -math.inf) + NOTICE_S / 2
+        ):
+            return False  # each knock stays in the backlog of a paused node
+        self.paused.pop(start.id, None)
         if silence.is_overdue and start.has_mounted and self._claim.is_paused_at(start.places):
-            self.paused.add(start.id)  # Slurm has suspended it, and given its node to this job
+            # Slurm has suspended it, and given its node to this job
+            self.paused[start.id] = time.monotonic()
             return False
         return silence.is_overdue
 

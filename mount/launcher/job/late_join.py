@@ -3,13 +3,11 @@
 Invariants:
 - Only the member with the lowest name reads the board, and only while the job has room for a node.
 - A node is admitted under a new name, so no note or lease of its predecessor is taken for its own.
-- Of two members of etcd, one continues alone only if the other answers neither on the network nor on the board.
 """
 
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import time
 
@@ -24,7 +22,6 @@ from mount.system.run_dir import RunDir
 POLL_S = 4.0
 # It is handed out during the first half of this time, and revoked when the nodes have mounted.
 TOKEN_S = 3 * 3600.0
-STRANDED_S = 15.0  # by then, a node that is only cut off has said so on the board
 
 
 def join_running(meeting: Meeting, mount: JobMount) -> None:
@@ -48,7 +45,6 @@ class LateAdmission:
         self._run = run
         self._peers = peers
         self._invited_s: float | None = None
-        self._stranded_s = math.inf
 
     def watch(self, stop: threading.Event) -> None:
         while not stop.wait(POLL_S):
@@ -58,17 +54,7 @@ class LateAdmission:
     def _look(self) -> None:
         meeting, members = self._meeting, self._peers.members
         if self._peers.outage_s:
-            if len(members) == 1:  # a node may have joined and died between two looks
-                admitted = meeting.of_other_steps - meeting.at(Stage.LEFT)
-                members = members | {
-                    one for one in admitted if math.isinf(self._peers.unseen_s(one))
-                }
-            if len(members) == 2:
-                self._continue_alone(min(members - {meeting.node}))
-            return
-        if self._stranded_s < math.inf:
-            meeting.end_stranded()
-            self._stranded_s = math.inf
+            return  # mount.launcher.job.quorum may end that
         staying = members - self._peers.leaving if meeting.step.job_nodes else members
         if min(staying, default="") == meeting.node and len(members) < meeting.step.most_nodes:
             late = meeting.latecomers()
@@ -98,19 +84,3 @@ class LateAdmission:
         administration.replace_token(state_dir.StateDir(state_directory(self._run)), None, 0)
         self._meeting.end_invitation()
         self._invited_s = None
-
-    def _continue_alone(self, other: str) -> None:
-        """Two nodes lose their quorum with either one, and then could admit no replacement."""
-        from mount.daemon.bootstrap import administration, state_dir  # slow to import
-
-        if self._stranded_s == math.inf:
-            self._meeting.note_stranded(other)
-            self._stranded_s = time.monotonic()
-        if time.monotonic() - self._stranded_s < STRANDED_S:
-            return
-        # a killed evaluation must not stop the step that trains
-        if not (self._meeting.latecomers() or other in self._meeting.of_other_steps):
-            return
-        state = state_dir.StateDir(state_directory(self._run))
-        if not self._meeting.is_stranded(other) and self._peers.silent([other]):
-            administration.recover_quorum(state)

@@ -7,7 +7,6 @@
     STAGE.SESSION.NODE          a node has reached a stage
     running.SESSION.KEY.HOST    the step takes latecomers. HOST: a hash of the place where its ranks meet, if known
     late.SESSION.NODE           a node asks to join that session, under this name
-    stranded.SESSION.NODE+NODE  the first of these two nodes is alive, and has lost etcd
 
 Invariants:
 - The first node removes all earlier hellos of its step, and a waiting node writes its hello again. A node accepts only
@@ -240,17 +239,6 @@ class Meeting:
     def admit(self, node: str) -> None:
         """Makes a latecomer a node for which the others wait at the end. Raises one of ERRORS."""
         self._board.write(f"{Stage.ADMITTED.value}.{self._session}.{node}")
-
-    def note_stranded(self, other: str) -> None:
-        """Tells the only other node that this one is alive. Raises one of ERRORS."""
-        self._board.write(f"stranded.{self._session}.{self.node}+{other}")
-
-    def is_stranded(self, other: str) -> bool:
-        return f"stranded.{self._session}.{other}+{self.node}" in self._list()
-
-    def end_stranded(self) -> None:
-        own = f"stranded.{self._session}.{self.node}+"
-        _remove(self._board, [name for name in self._list() if name.startswith(own)])
 
     def tidy(self) -> None:
         """Removes the token, and the notes of killed jobs. Call it when all nodes have mounted."""

@@ -2,7 +2,7 @@
 
     offer.SESSION.WORDS        the RAM of a node (mount.launcher.job.offers)
     invitation.SESSION.KIND    address and token for `ckptfs mount --join`; KIND is "warm" or "cold"
-    back.SESSION.NODE          a node has joined the warm cluster
+    back.SESSION.NODE          a node has joined the warm cluster; with its address
     warm.SESSION.NODE          from the founder: the keeper has judged the last save
     cold.SESSION.NODE          a node has given the warm start up
 
@@ -16,20 +16,21 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
+import itertools
 import secrets
 import socket
 import time
 from collections.abc import Callable
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
+from mount.launcher.job.claim import KNOCK_S, KNOCKS_AT_ONCE
+from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import Meeting, Stage, listed, pauses
 from mount.launcher.job.node_start import NodeFailed, NodeStart, NotWarm
 from mount.launcher.job.offers import Ram, RamOffer, StartPlan, plan_start
+from mount.launcher.job.places import state_directory
 from mount.launcher.job.start_waits import WaitNotice
-from mount.protocol.requests import NodesRequest
 
 SLOW_MOUNT_S = 30.0
 DEATHS_S = 5.0  # between two looks for dead nodes
@@ -72,7 +73,9 @@ class TeamStart:
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
         self._meeting = meeting
         self._mount = mount
-        self._founder = ""
+        self._founder: dict[
+            str, str
+        ] = {}  # its address by its name, on the nodes that it has invited
         self._notice = WaitNotice(SLOW_MOUNT_S)
         self._deaths_s = time.monotonic() + DEATHS_S
 
@@ -85,7 +88,6 @@ class TeamStart:
         offers = self._offers()
         plan = plan_start(offers, meeting.first)
         meeting.rename(plan.names)
-        self._founder = plan.founder
         if is_founder := meeting.node == plan.founder:
             start.await_store(offers)
         why_cold = self._try_warm(start, plan, offers) if plan.survivors else plan.why_cold
@@ -125,7 +127,7 @@ class TeamStart:
                 meeting.post("warm", node)
             else:
                 start.join_warm(node, plan, *self._await_invitation(plan, "warm"))
-                meeting.post("back", node)
+                meeting.post("back", node, self._own_address())
                 self._await(lambda: {plan.founder} - meeting.posted("warm"), is_warm=True)
             start.drop_earlier_database()
             return ""
@@ -136,6 +138,10 @@ class TeamStart:
             self._await(lambda: meeting.nodes - meeting.posted("cold"), needs_mount=False)
             start.give_up()
             return str(error)
+        except CkptfsError:
+            if self._mount.is_mounted:
+                halt(self._mount.run)  # a hand-over would wait for the dead or paused node
+            raise
 
     def _await_invitation(self, plan: StartPlan, kind: str) -> tuple[str, str]:
         text = ""
@@ -147,7 +153,13 @@ class TeamStart:
 
         self._await(missing, is_warm=kind == "warm")
         address, _, token = text.partition(" ")
+        self._founder = {plan.founder: address}
         return address, token
+
+    def _own_address(self) -> str:
+        from mount.daemon.bootstrap.state_dir import StateDir  # slow to import
+
+        return str(StateDir(state_directory(self._mount.run)).config().address)
 
     def _await(
         self,
@@ -189,12 +201,26 @@ class TeamStart:
             return
         if not run.is_live():
             raise NodeFailed(f"the mount has ended early; see {run.log}")
-        lost: set[str] = set()
-        with contextlib.suppress(CkptfsError):
-            status = ask_worker(run, NodesRequest(), patience_s=DEATHS_S / 2).status
-            lost = meeting.nodes.intersection(status.get("lost_nodes", ()))
-        if is_warm:  # until a node is back, its name stands for its mount in the last start
-            lost &= meeting.posted("back") | {self._founder}
+        addresses = self._founder
+        if is_warm and not addresses:
+            addresses = {node: meeting.read("back", node) for node in meeting.posted("back")}
+        dead = _refusing(addresses)
         self._deaths_s = time.monotonic() + DEATHS_S
-        if lost:
-            raise NodeFailed(f"node {min(lost)} has died during the start; start the job again")
+        if dead:
+            raise NodeFailed(f"node {min(dead)} has died during the start; start the job again")
+
+
+def _refusing(addresses: dict[str, str]) -> list[str]:
+    """Returns the nodes whose supervisor has ended. The worker cannot tell: it may not know them yet."""
+    from concurrent.futures import ThreadPoolExecutor  # slow to import
+
+    from mount.daemon.bootstrap.state_dir import Address
+    from replicator.probes import Knock, knock
+
+    def refuses(node: str) -> bool:
+        host, _, port = addresses[node].rpartition(":")
+        return knock(Address(host.strip("[]"), int(port)).files, KNOCK_S) is Knock.REFUSED
+
+    nodes = [node for node in addresses if addresses[node]]
+    with ThreadPoolExecutor(KNOCKS_AT_ONCE) as pool:
+        return list(itertools.compress(nodes, pool.map(refuses, nodes)))

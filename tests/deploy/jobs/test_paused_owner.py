@@ -87,10 +87,10 @@ def test_two_jobs_keep_their_saves_and_the_later_has_the_name(site, nodes):
 @long
 def test_job_keeps_its_store_without_covering_it(site):
     begin = f'{TOOLS}cd "$CKPTFS_DIR"; '
-    first = site.start(f"{begin}save 1; {STORE}; echo ready; await go; save 2 first")
+    (first,) = site.start_step({"a": f"{begin}save 1; {STORE}; echo ready; await go; save 2 first"})
     pause([first])
     take_for_silent(site)
-    site.start(f"{begin}save 2 second", node="b").succeeds()
+    site.start_step({"b": f"{begin}save 2 second"}, step=1)[0].succeeds()
     resume([first])
     site.flag("go")
     assert SHARED in first.succeeds()

@@ -28,9 +28,6 @@ def kill_when_ready(task):
     task.kill_all()
 
 
-@pytest.mark.xfail(
-    strict=True, reason="any later owner outdates the RAM, even one that changes nothing"
-)
 def test_upload_job_on_the_wrong_node_costs_no_save(site):
     (task,) = site.start_step({"a": f"{CD}{AT_RISK}; exit 1"}, "--restart-follows")
     assert task.wait() == 1
@@ -38,6 +35,15 @@ def test_upload_job_on_the_wrong_node_costs_no_save(site):
     wrong.succeeds()
     (again,) = site.start_step({"a": CD + LATEST}, step=2)
     assert "resumed step_3" in again.succeeds()
+
+
+@pytest.mark.parametrize(("work", "step"), [("cat latest", 3), ("echo 1 > notes", 2)])
+def test_only_a_job_that_writes_outdates_the_ram_of_a_cluster(site, work, step):
+    options = "--listen", "127.0.0.1", "--restart-follows"
+    assert site.start_step({"a": f"{CD}{AT_RISK}; exit 1"}, *options)[0].wait() == 1
+    for task in site.start_step({"b": "true", "c": CD + work}, step=1):
+        task.succeeds()
+    assert f"resumed step_{step}" in site.start_step({"a": CD + LATEST}, step=2)[0].succeeds()
 
 
 @pytest.mark.parametrize("options", [(), ("--listen", "127.0.0.1")])
