@@ -80,6 +80,7 @@ class CacheOptions(NamedTuple):
     - *has_copies*: there is an object store or a cluster. Otherwise the cache only serves the local disk.
     - *hold*: asks other nodes to keep the version of a file that is being opened. Raises FsError ESTALE.
     - *program_of*: see fs.cache.whole_loads.
+    - *may_wait*: see fs.cache.replica_reader.
     - *expects_room*: see fs.cache.room_waits. With it, a call waits beyond *full_wait_s* for a slow or silent store.
     """
 
@@ -95,3 +96,4 @@ class CacheOptions(NamedTuple):
     hold: Callable[[Attr], Awaitable[None]] | None = None
     program_of: Callable[[Op], Hashable | None] = lambda op: None
     expects_room: Callable[[], Awaitable[bool]] | None = None
+    may_wait: Callable[[], bool] = lambda: True

@@ -148,6 +148,7 @@ class ReplicaReader:
     - *is_clean*: whether all changes of an inode are uploaded.
     - *on_corrupt*: called when a copy returned corrupt data.
     - *rank_of*: the current rank of a copy. None: all copies are in one object store.
+    - *may_wait*: False once a job's quorum has died with a node. Then no other copy can become known.
     """
 
     def __init__(
@@ -160,7 +161,9 @@ class ReplicaReader:
         is_clean: Callable[[int], bool],
         on_corrupt: Callable[[], None],
         rank_of: Callable[[StoredObject], CopyRank] | None,
+        may_wait: Callable[[], bool],
     ) -> None:
+        self._may_wait = may_wait
         self._store = store
         self._objects = objects
         self._index = index
@@ -283,7 +286,7 @@ class ReplicaReader:
                 return found
             if not self.is_current():
                 raise Superseded
-            if is_known or trio.current_time() > deadline_s:
+            if is_known or trio.current_time() > deadline_s or not self._may_wait():
                 message = f"no reachable copy of version {self._version} of inode {self._ino}"
                 raise Unreadable(message, final=is_known)
             await trio.sleep(POLL_S)
@@ -359,7 +362,7 @@ class ReplicaReader:
             elif timeout_s == math.inf:
                 is_final = is_final and self.are_all_bad()  # it may have named one now
             end_s = trio.current_time() + wait_s
-            if is_final or end_s > deadline.at_s:
+            if is_final or end_s > deadline.at_s or (wait_s and not self._may_wait()):
                 raise Unreadable(failed, final=is_final)
             # a node with a copy may die during the wait, and no event reports that
             while self._choose_copy() and trio.current_time() < end_s:  # noqa: ASYNC110

@@ -44,16 +44,14 @@ COPY_PIECE_BYTES = 64 << 20  # the kernel asks for the rest
 MAX_BLOCKED_BYTES = 256 << 20  # blocked writes are kept in memory
 PERMIT_BYTES = 32 << 20  # the most that threads write to a file before they ask again
 RETRY_S = 0.05  # the arena was full although there should have been space
-INTERRUPTED_S = 5.0  # an unknown writer waits this long after a signal
 _FROM_PAGE_CACHE = 1  # flag of a WRITE request
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _BODY = protocol.REQUEST_HEADER_BYTES
 
 
 class BlockedRequest(NamedTuple):
-    """A request that waits in its own task. *pid*: the calling thread; 0 in another PID namespace."""
+    """A request that waits in its own task."""
 
-    pid: int
     opcode: int
     scope: trio.CancelScope
 
@@ -118,16 +116,6 @@ class DataRequests:
     def _note_reader(self, opcode: int, fh: int) -> None:
         if opcode == protocol.READ and fh & FH_WRITABLE and self._changes is not None:
             self._changes.note_read(fh & FH_INO_MASK)
-
-    def interrupt(self, request: memoryview) -> None:
-        """Handles INTERRUPT: a caller has received a signal, but the kernel does not say which.
-
-        For a known thread, /proc shows whether that is SIGKILL. An unknown one that waits for space soon gets EINTR,
-        because it could not be killed otherwise.
-        """
-        blocked = self.blocked.get(protocol.interrupted_request(request))
-        if blocked is not None and not blocked.pid and blocked.opcode == protocol.WRITE:
-            blocked.scope.deadline = trio.current_time() + INTERRUPTED_S
 
     def _serve_remote(self, opcode: int, unique: int, request: memoryview) -> bool:
         """Serves a handle that was opened for reading while the contents were not in the arena."""
@@ -451,7 +439,7 @@ class DataRequests:
     ) -> None:
         """Runs *action*, which answers a request, in its own task. An exception from it is answered as an error."""
         opcode = protocol.REQUEST_HEADER.unpack_from(request)[1]
-        self.blocked[unique] = BlockedRequest(protocol.pid_of(request), opcode, trio.CancelScope())
+        self.blocked[unique] = BlockedRequest(opcode, trio.CancelScope())
         self._nursery.start_soon(self._run_blocked, action, unique, bytes(request), *arguments)
 
     async def _run_blocked(

@@ -85,6 +85,7 @@ class Cache:
                 hold,
                 lambda op: program_of(core.kernel.calls.pid_of(op.op_id)),
                 cycles.expects_room.stand_in() if is_patient else None,
+                cycles.may_wait.stand_in() if in_cluster else lambda: True,
             ),
         )
         self.scrubber = Scrubber(

@@ -57,6 +57,7 @@ class Cycles:
         self.open_versions: Forward[OpenVersions] = Forward()
         self.peers: Forward[RangeReader] = Forward()
         self.block_finder: Forward[BlockFinder] = Forward()
+        self.may_wait: Forward[Callable[[], bool]] = Forward()
         # The leader runs the uploads. They ask it before they commit, and read files from other nodes.
         self.commits: Forward[Commits] = Forward()
         self.object_records: Forward[ObjectRecords] = Forward()

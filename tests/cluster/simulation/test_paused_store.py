@@ -8,7 +8,9 @@ import trio
 
 from fs.storage.base import StoreFailed, StoreRefused
 from fs.types import FH_INO_MASK, SpaceUse
+from replicator import etcd
 from tests.support.virtual.cluster import run
+from tests.support.virtual.network import VirtualEtcd
 
 pytestmark = pytest.mark.slow
 
@@ -112,7 +114,7 @@ def test_name_is_not_new_because_the_store_is_silent():
         node = await cluster.add()
         await node.listdir("")
         node.parts.core.kernel.calls.creates = lambda request, name: name == b"train.log"
-        await node.stat("logs")
+        await node.stat("logs")  # it stays unlisted
         pause(cluster)
         node.append(handle := await node.open("logs/train.log", os.O_APPEND), b"2")
         await node.close_file(handle)
@@ -130,3 +132,58 @@ def test_start_outwaits_a_silent_store(is_alone):
         assert trio.current_time() >= end_s and await node.read("model") == b"1"
 
     play(story, is_alone=is_alone)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_read_fails_without_a_good_object(is_deleted):
+    async def story(cluster):
+        node = await cluster.add()
+        await node.write("tokens", DATA)
+        await node.ask("wait")
+        await node.ask("evict", "tokens")
+        if is_deleted:
+            cluster.store.delete("tokens")
+        else:
+            cluster.store.plan.flip(0, times=-1)
+        with pytest.raises(OSError, match=rf"Errno {errno.EIO}\b"):
+            await node.read("tokens")
+
+    play(story, is_alone=False)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_read_fails_when_the_only_holder_is_dead(has_quorum):
+    async def story(cluster):
+        settings = {"replicas": 0, "rules": [{"path": "tokens", "persist": "never"}]}
+        reader, writer = await cluster.add(**settings), await cluster.add(**settings)
+        await writer.write("tokens", DATA)
+        ino, fetcher = (await reader.stat("tokens")).ino, reader.parts.cache.manager.fetcher
+        writer.kill()
+        cluster.etcd.is_up = has_quorum
+        with pytest.raises(OSError, match=rf"Errno {errno.EIO}\b"):
+            await reader._call(lambda: fetcher.fetch_range(ino, 0, 1))
+
+    play(story, is_alone=False)
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_join_outwaits_etcd_unless_its_port_refuses(monkeypatch, is_dead):
+    async def refuse(*arguments):
+        with etcd._converting_errors():
+            raise OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+
+    async def story(cluster):
+        async def heal_later():
+            await cluster.sleep(PAUSE_S)
+            cluster.etcd.is_up = True
+
+        if is_dead:
+            monkeypatch.setattr(VirtualEtcd, "_post", refuse)
+            with pytest.raises(etcd.Unavailable, match="refused"):
+                await cluster.add()
+        else:
+            cluster.etcd.is_up = False
+            cluster.nursery.start_soon(heal_later)
+            assert await (await cluster.add()).listdir("") == []
+
+    play(story, is_alone=False)
