@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_within
+from mount.launcher.job.processes import was_told_to_stop
 from mount.protocol.client import CLIENT_S
 from mount.protocol.requests import JobEndRequest, NodesRequest
 from mount.system.run_dir import RunDir
@@ -64,7 +65,7 @@ class JobPeers:
             self.leaving = {name for name, node in nodes.items() if node["leaving"]}
             self._answered_s = time.monotonic()
             self.note_seen(nodes)
-        if self._gives_up:  # each time, as the worker may be a new one
+        if self._gives_up or was_told_to_stop():  # each time, as the worker may be a new one
             ask_within(self._run, JobEndRequest("give_up_silent"), CLIENT_S)
 
     def note_seen(self, nodes: Collection[str]) -> None:

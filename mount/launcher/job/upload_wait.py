@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from fs.errors import CkptfsError
 from fs.storage.base import lacks_space
 from mount.cli.calls import ask_within, ask_worker
-from mount.cli.output import say_error, say_warnings
+from mount.cli.output import duration_text, say_error, say_warnings
 from mount.cli.progress import ProgressBar
 from mount.config import active
 from mount.launcher.job.allocation import time_limit_s
@@ -180,6 +180,9 @@ class UploadWait:
         parts = [forecast.text()] if forecast.left_changes else []
         if self._silent or not parts:
             parts.append(f"waiting for {self._silent or 'the store'}")
+        elif self._uploads is not None and _is_refused(self._uploads):
+            left = duration_text(self._stuck_limit_s - self.standstill.stuck_s)
+            parts.append(f"the store refuses; giving up in {left}")
         if self._bar is not None and self._bar.is_shown:
             self._bar.fill(forecast.done_bytes, forecast.done_bytes + forecast.left_bytes)
             self._bar.show("; ".join(parts))

@@ -178,6 +178,20 @@ def test_store_breaks_the_tie_and_the_loser_ends(site, net, end_of_a):
 
 @with_etcd
 @long
+def test_handler_saves_after_the_other_node_has_lost_power(site, net):
+    handler = f"last() {{ {SAVE.format(3)} exit 0; }}; trap last TERM; echo ready; await never"
+    a, b = site.start_step({"a": REPLICATED + "await never", "b": handler})
+    for task in (a, b):
+        task.until_printed("ready")
+    net.cut("a")
+    a.kill_all()
+    harness.kill_pid(b.process.pid, signal.SIGTERM)
+    b.succeeds()
+    assert is_stored(site, 3) and site.is_released()
+
+
+@with_etcd
+@long
 def test_node_that_is_cut_off_loses_to_a_quorum(site, net):
     scripts = {"a": REPLICATED + "await cut; exit 9", "b": "await end; " + READ, "c": "await end"}
     a, b, c = site.start_step(scripts)
