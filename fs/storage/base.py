@@ -321,6 +321,10 @@ class PlainDirectory(Protocol):
         """Records the earlier mode of a plain file that a user has restricted, so that its successor is too."""
         ...
 
+    def make_writable(self, prefix: str) -> None:
+        """Lets the owner of a directory change it, if it exists and is this user's."""
+        ...
+
     def keep_beside(self, key: str) -> str:
         """Gives a file a hidden name in its directory, before it is replaced. Returns that name."""
         ...

@@ -25,6 +25,7 @@ import trio
 from fs.checkpoints.names import is_log
 from fs.errors import FsError
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
+from fs.policy.rules import RetainMode
 from fs.storage.base import (
     HIDDEN,
     SPARE,
@@ -43,6 +44,7 @@ from fs.storage.base import (
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.directory.attributes import is_plain
 from fs.storage.directory.shared_logs import COMPARED_BYTES, mixed_etag
+from fs.storage.directory.tree import parent_of
 from fs.storage.intents import DirectoryMove
 from fs.storage.object_metadata import (
     PREFIX,
@@ -352,11 +354,37 @@ class ObjectWriter:
             self._record(key, None)  # a directory without an object of its own
             return
 
+        directory = as_directory(self._transfer.store)
+        unlocked = self._unlocked_for(found) if directory and found else []
+
         def request(expect: str | None) -> str:
+            for prefix in unlocked:
+                assert directory is not None
+                directory.make_writable(prefix)
             self._transfer.store.delete(key, expect)
             return ""
 
         await self._change(key, None, "deleting", request, check)
+
+    def _unlocked_for(self, deleted: StoredObject) -> list[str]:
+        """Returns the write-protected directories that a program must have made writable for a deletion.
+
+        After `chmod -R u+w step_1; rm -r step_1`, no difference shows the chmod. A protection that the mount has not
+        recorded is a later one, and stays.
+        """
+        transfer = self._transfer
+        records = map(transfer.objects.get, (parent_of(deleted.key), deleted.key))
+        protected = [
+            record.key
+            for record in filter(None, records)
+            if record.key.endswith("/")
+            and record.mode & (stat.S_IRUSR | stat.S_IWUSR) == stat.S_IRUSR
+        ]
+        # a recovery moves files, and a rule deletes retained ones, without any chmod
+        if not protected or transfer.paths.current_keys(deleted.ino):
+            return []
+        rule, _ = self._differences.book.grouping.place(deleted.key)
+        return protected if rule.retain.mode is RetainMode.MIRROR else []
 
     async def move(self, unit: str, move: DirectoryMove, moved: list[MovedObject]) -> None:
         """Renames a directory with its objects. Raises SnapshotOutdated, StoreError."""

@@ -160,6 +160,15 @@ class Directories:
             if status.st_mtime_ns not in (mtime_ns, mtime_ns - mtime_ns % 10**9):
                 os.utime(path, ns=(status.st_atime_ns, mtime_ns))
 
+    def make_writable(self, key: str) -> None:
+        with (
+            self.lock,
+            contextlib.suppress(*MISSING),
+            if_permitted(),
+            self._tree.directory(key) as path,
+        ):
+            os.chmod(path, stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR)
+
     def delete(self, key: str, expect: str | None) -> None:
         """Removes a directory, now or with its last file."""
         with self.lock, contextlib.suppress(*MISSING), self._tree.entry(key) as path:

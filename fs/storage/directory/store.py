@@ -289,6 +289,10 @@ class DirectoryStore:
         with self._errors("opening", key), self._files.opened(key) as (fd, info):
             return OpenObject(os.dup(fd), info)
 
+    def make_writable(self, prefix: str) -> None:
+        with self._errors("changing the mode of", prefix):
+            self._directories.make_writable(prefix)
+
     def note_mode(self, key: str, mode: int) -> None:
         with self._errors("reading", key), contextlib.suppress(PermissionError):
             self._outside.note_mode(key, mode)

@@ -22,9 +22,12 @@ from mount.launcher.job.upload_forecast import UploadForecast
 from mount.launcher.job.upload_wait import Standstill
 from mount.protocol.answers import KeptSave, KeptSaves
 from tests.deploy.jobs.test_alone import SAVE
+from tests.deploy.jobs.test_containers import RUN, account
 from tests.support import harness
 from tests.support.slow_directory import MIB, SlowDirectory
 from tests.support.waiting import PROGRAM_S, wait_until
+
+__all__ = ["account"]
 
 LARGE_SAVE = 'head -c 40M /dev/zero > "$CKPTFS_DIR/final.pt"; echo saved'
 IDLE = {
@@ -117,6 +120,25 @@ def test_refusal_ends_the_job_with_default_settings(site):
     task = site.start('mv "$SHARED/store" "$SHARED/away"\n' + SAVE.format(1))
     assert task.process.wait(Settings().umount_drain_s + PROGRAM_S) == 6
     assert "step_1/w.pt" in task.output
+
+
+@pytest.mark.mount
+def test_job_removes_a_checkpoint_that_was_write_protected(account):
+    before = "mkdir -p step_1/sub best; echo 1 | tee step_1/w.pt step_1/sub/w.pt > best/w.pt; chmod -R a-w *"
+    job = "ls -lR > /dev/null; head -c 1M /dev/zero > final.pt; chmod -R u+w step_1; rm -r step_1; ! rm -f best/w.pt 2> /dev/null"
+    output = account.run(f"{before}; {RUN} --over . -- $JOB; stat -c '%n %a' [bs]* */*", job)
+    assert output == "best 555\nbest/w.pt 444\n"
+
+
+@pytest.mark.mount
+@pytest.mark.long
+def test_protection_from_outside_a_running_job_stays(account):
+    job = "cat old/notes; touch ../mnt/read; until [ -e ../mnt/set ]; do sleep .1; done; rm -rf old || :"
+    line = f"""mkdir old; echo 1 > old/notes; CKPTFS_UMOUNT_DRAIN_S=8 {RUN} --over . -- $JOB &
+        until [ -e ../mnt/read ]; do sleep .1; done; chmod a-w old; touch ../mnt/set; wait"""
+    account.run(line, job)
+    assert (account.store / "old/notes").exists()
+    assert not (account.store / "old").stat().st_mode & 0o222
 
 
 @pytest.mark.mount
