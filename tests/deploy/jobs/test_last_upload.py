@@ -125,7 +125,8 @@ def test_refusal_ends_the_job_with_default_settings(site):
 @pytest.mark.mount
 def test_job_removes_a_checkpoint_that_was_write_protected(account):
     before = "mkdir -p step_1/sub best; echo 1 | tee step_1/w.pt step_1/sub/w.pt > best/w.pt; chmod -R a-w *"
-    job = "ls -lR > /dev/null; head -c 1M /dev/zero > final.pt; chmod -R u+w step_1; rm -r step_1; ! rm -f best/w.pt 2> /dev/null"
+    job = "ls -lR > /dev/null; head -c 1M /dev/zero > final.pt; "  # the save delays the next cut
+    job += "chmod -R u+w step_1; rm -r step_1; ! rm -f best/w.pt 2> /dev/null"
     output = account.run(f"{before}; {RUN} --over . -- $JOB; stat -c '%n %a' [bs]* */*", job)
     assert output == "best 555\nbest/w.pt 444\n"
 
