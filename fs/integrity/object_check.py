@@ -3,7 +3,8 @@
 Invariants:
 - An object is present if its ETag, or its size and checksums, are the recorded ones.
 - An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
-  uploaded. A file of another program is merely outdated, and may be evicted.
+  uploaded. A file of another program is merely outdated, and may be evicted. So is one that a job which shares the
+  store has saved again (fs.storage.ownership).
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
 - The last copy in RAM is evicted only after the store has confirmed the object. If the store does not answer, the
   record in the metadata database is enough, so that writers never wait for the network.
@@ -23,10 +24,11 @@ import trio.lowlevel
 
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, StoreRefused
+from fs.storage.ownership import has_met_rival, is_shared
 from fs.threads import run_in_thread
 from fs.types import PROVISIONAL, Attr
 from fs.upload.context import TransferContext
-from fs.upload.proof import KnownObject, unless_touched
+from fs.upload.proof import KnownObject, is_from_ckptfs, unless_touched
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -69,7 +71,10 @@ def find_changed(
         if is_unreachable.is_set():
             return StoreError(f"{store.url(found.key)}: the store does not answer")
         try:
-            return unless_touched(store, found, store.head(found.key))
+            info = unless_touched(store, found, store.head(found.key))
+            if info.etag != found.etag and is_from_ckptfs(info):
+                is_shared(store)  # brings `has_met_rival` up to date
+            return info
         except StoreError as error:
             if not isinstance(error, ObjectMissing | StoreRefused):
                 is_unreachable.set()
@@ -198,7 +203,7 @@ class ObjectCheck:
             self._records.renew(found._replace(etag=answer.etag))
         elif isinstance(answer, ObjectInfo | ObjectMissing) and await self._activity.follows(found):
             return  # a user has removed STOP, which must not return
-        elif is_updated_by_its_owner(self._objects, found, answer):
+        elif is_updated_by_its_owner(self._objects, found, answer) or self._is_of_rival(answer):
             self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):
             if isinstance(answer, ObjectInfo):
@@ -211,6 +216,11 @@ class ObjectCheck:
             return  # a colleague's private file, of which the mount knows only the name
         else:
             checked.unknown[found.key] = answer
+
+    def _is_of_rival(self, answer: ObjectInfo | StoreError) -> bool:
+        return (
+            isinstance(answer, ObjectInfo) and is_from_ckptfs(answer) and has_met_rival(self._store)
+        )
 
     async def _restore(self, found: StoredObject) -> None:
         url = self._store.url(found.key)

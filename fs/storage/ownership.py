@@ -64,6 +64,7 @@ _KEY_AT = {
     "add_lines": 0,
     "keep_beside": 0,
     "note_mode": 0,
+    "make_writable": 0,
     "set_times": 0,
     "rename": 1,
     "complete_as": 0,
@@ -446,6 +447,10 @@ class Ownership:
         since_ns = (at_ns for one, at_ns in self._sharers.items() if one != self._me.id)
         return time.time_ns() - max(since_ns, default=0) < RETURN_S * 1e9
 
+    def has_met_rival(self) -> bool:
+        """Like `is_shared`, as of the last read of the record."""
+        return bool(self._rival) or self._me.id in self._sharers
+
     def has_company(self) -> bool:
         """Returns whether another job may be uploading now, as of the last renewal."""
         return self._me.id in self._sharers and len(self._sharers) > 1
@@ -502,6 +507,11 @@ class OwnedStore:
 def is_shared(store: object) -> bool:
     """Like `Ownership.is_shared`, for any store."""
     return isinstance(store, OwnedStore) and store.ownership.is_shared()
+
+
+def has_met_rival(store: object) -> bool:
+    """Like `Ownership.has_met_rival`, for any store."""
+    return isinstance(store, OwnedStore) and store.ownership.has_met_rival()
 
 
 def has_company(store: object) -> bool:

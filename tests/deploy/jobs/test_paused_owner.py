@@ -10,8 +10,9 @@ import pytest
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import release_ended
 from tests.deploy.jobs.test_alone import HOURLY
-from tests.deploy.jobs.test_directory_is_truth import TOOLS, bare
+from tests.deploy.jobs.test_directory_is_truth import TOOLS, bare, in_bucket
 from tests.deploy.jobs.test_other_jobs import finish, has_mount, srun, start_notes, with_etcd
+from tests.s3.bucket import PREFIX
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -110,3 +111,37 @@ def test_job_on_the_node_of_a_suspended_one_runs_beside_it(site, nodes):
     resume(first)
     finish(site, *first)
     assert bare(site.store, "cat latest scores.json") == "step_11\n"
+
+
+@long
+@with_etcd
+def test_two_jobs_keep_their_saves_in_a_bucket(site, rgw):
+    bucket, options, keys = in_bucket(site, rgw)
+    site.config.write_text(HOURLY)
+
+    def start(node, script):
+        step = {"SLURM_JOB_ID": 1, "SLURM_STEP_ID": len(site.tasks), "SLURM_STEP_NUM_NODES": 1}
+        script = f'{TOOLS}cd "$CKPTFS_DIR"; {script}'
+        return site.start_ranks({node: script}, *options, SLURM_PROCID=0, **step, **keys)[0]
+
+    def heads(prefix):
+        listing = bucket.client.list_objects_v2(Bucket=bucket.name, Prefix=f"{PREFIX}/{prefix}")
+        objects = (
+            bucket.client.get_object(Bucket=bucket.name, Key=one["Key"])
+            for one in listing["Contents"]
+        )
+        return [one["Body"].read().splitlines()[0] for one in objects]
+
+    pause(
+        [
+            first := start(
+                "a", f"save 1; {STORE}; save 2 first; echo ready; await go; {STORE}; save 4"
+            )
+        ]
+    )
+    start("b", f"save 2 second; {STORE}; save 4 second").succeeds()
+    resume([first])
+    site.flag("go")
+    assert SHARED in first.succeeds()
+    assert heads("step_4/model") + heads("step_4/.model") == [b"model 4", b"model 4 second"]
+    assert heads("step_2/model") + heads("step_2/.model") == [b"model 2 second", b"model 2 first"]
