@@ -121,10 +121,12 @@ def test_refusal_or_own_timeout_ends_the_wait(clock, error, timeout_s):
 
 
 @with_mount
-def test_ram_counts_after_an_outage_of_an_hour(site, clock):
+def test_ram_counts_after_an_outage_of_an_hour(site, clock, monkeypatch):
+    monkeypatch.setattr(start_waits, "RETRY_S", 60)
     kill(at_risk(site, "a"))
     (index,) = site.nodes["a"].run_dir.glob("job-*/index")
     run, store = RunDir(index.parent.name, index.parents[1]), DirectoryStore(str(site.store))
+    wait_until(lambda: not run.is_live(), "the release of the killed mount's lock")
     store.read = clock.failing(store.read, StoreError("timed out"))
     assert patiently(partial(catch_up, run, store)) == ""
     assert clock.now_s >= HOUR_S
