@@ -109,6 +109,8 @@ class Probes:
             self.suspect([members[name].arena for name in names if name in members])
 
     async def _probe(self, name: str, record: NodeRecord) -> None:
+        # a node that was cut off itself must not act on that verdict when its link returns
+        is_cut_off = not self._membership.expires and self._membership.outage_s > 0
         try:
             if self._membership.expires:
                 found = await self._knock_patiently(record.address)
@@ -119,7 +121,8 @@ class Probes:
                 self._membership.lost.pop(name, None)
             elif found is Knock.SILENT or (found is Knock.REFUSED and record.keeps_port):
                 self._membership.lost.setdefault(name, trio.current_time())
-                await self._end_lease(name, record)
+                if found is Knock.REFUSED or not is_cut_off:
+                    await self._end_lease(name, record)
         except EtcdError as error:  # it may have ended already
             log.debug("cannot end the lease of node %s: %s", name, error)
         finally:

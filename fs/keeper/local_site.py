@@ -25,6 +25,7 @@ from fs.keeper.site import Comeback, OnEnding, Recover
 from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.syscalls import close_outside_loop
 from fs.threads import in_slices
 from fs.types import Attr, Op
 
@@ -133,7 +134,10 @@ class OwnFiles:
             )
         except OSError:
             return None
-        return None if fd is None else _Descriptor(fd).read
+        if fd is None:
+            return None
+        is_in_store = self.open_files.arena.is_in_store(fd)
+        return _Descriptor(fd, close_outside_loop if is_in_store else os.close).read
 
 
 def _size_bytes(ending: Ending) -> int:
@@ -143,14 +147,15 @@ def _size_bytes(ending: Ending) -> int:
 class _Descriptor:
     """Closes a descriptor when the thread that reads it has ended, also if no task waits for that any more."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, close: Callable[[int], None]) -> None:
         self._fd = fd
+        self._close = close
 
     def read(self, offset: int, length: int) -> bytes:
         return os.pread(self._fd, length, offset)
 
     def __del__(self) -> None:
-        os.close(self._fd)
+        self._close(self._fd)
 
 
 def attr_of(file: SavedFile, node: int, *, cached: int = 0) -> Attr:

@@ -96,7 +96,7 @@ class JobEndRequest(Request[answers.DrainAnswer], tag="job_end"):
     """A step of `ckptfs run` after its command.
 
     hurry: rules delay no upload until this node has left. list_unreplicated: its closed files that lack replicas.
-    give_up_silent: the command has failed or is being terminated, so a silent node counts as dead from now on.
+    give_up_silent: the job no longer waits for the nodes that are silent now, for example because it has failed.
     """
 
     task: Literal["hurry", "list_unreplicated", "give_up_silent"]

@@ -322,7 +322,8 @@ class PeerServer:
     def _require_unchanged(self, ino: int, version: int, fd: int) -> None:
         """Raises Refused unless *fd* still has a version. A saved version moves to another file before a change."""
         with self._open(ino, version) as (now_fd, _):
-            if not os.path.sameopenfile(fd, now_fd):
+            fstat = self._open_files.arena.fstat
+            if not os.path.samestat(fstat(fd), fstat(now_fd)):
                 raise Refused("the file was overwritten meanwhile", retry=True)
 
     def _read_small(self, number: InodeNumber, version: int) -> messages.SmallFile | None:
@@ -331,6 +332,8 @@ class PeerServer:
         try:
             with self._open(ino, version) as (fd, size):
                 if self.rate_bytes_s or not 0 < size <= messages.SMALL_FILE_BYTES:
+                    return None
+                if self._open_files.arena.is_in_store(fd):
                     return None
                 data = os.pread(fd, size, 0)
                 self._require_unchanged(ino, version, fd)
@@ -499,7 +502,8 @@ class PeerServer:
             await self._send_file(link, ino, fd, offset, count)
 
     async def _send_file(self, link: Link, ino: int, fd: int, offset: int, count: int) -> None:
-        if count <= SMALL_BYTES and not self.rate_bytes_s:
+        arena = self._open_files.arena
+        if count <= SMALL_BYTES and not (self.rate_bytes_s or arena.is_in_store(fd)):
             data = os.pread(fd, count, offset)
             if len(data) < count:
                 raise EOFError(f"the file ends {count - len(data)} bytes early")
@@ -523,7 +527,7 @@ class PeerServer:
             offset += piece
             self._count_sent(ino, piece)
             if is_urgent and count >= COPY_BYTES:
-                rest_bytes = os.fstat(fd).st_size - self.sent_bytes_of(ino)
+                rest_bytes = arena.fstat(fd).st_size - self.sent_bytes_of(ino)
                 self._priority.note_request(ino, piece, expects_more=rest_bytes >= COPY_BYTES)
 
     @contextlib.contextmanager

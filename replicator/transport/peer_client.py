@@ -35,6 +35,7 @@ from fs.storage.base import (
     ObjectMissing,
     RangeReader,
     StoreError,
+    StoreFailed,
     StoreRefused,
 )
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
@@ -74,7 +75,7 @@ Answer = TypeVar("Answer", bound=messages.Message)
 _Answered = tuple[AnyMessage, memoryview]  # a message, and the bytes that it announces
 _ERRORS: dict[RefusalKind, type[StoreError]] = {
     RefusalKind.MISSING: ObjectMissing,
-    RefusalKind.TEMPORARY: StoreError,
+    RefusalKind.TEMPORARY: StoreFailed,
     RefusalKind.HASHING: StillHashing,
     RefusalKind.STORE: StoreRefused,
 }

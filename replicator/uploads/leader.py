@@ -104,6 +104,7 @@ class Leader:
         self.uploads = SharedUploads(self._transfer, self._announcements)
         self._lease_s = lease_s
         self._writer: bytes | None = None  # the publishing node, as far as known
+        self._predecessor = ""
         self._lease = 0  # the lease with which this node was last elected
         self._waits_until_s = -math.inf  # until then, a predecessor may change objects
         self._running = trio.CancelScope()
@@ -120,6 +121,7 @@ class Leader:
         """Follows which node publishes, until cancelled."""
 
         async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
+            self._predecessor = self.node or self._predecessor
             self._writer = kvs[-1].value if kvs else None
             self.changed.send()
 
@@ -192,7 +194,7 @@ class Leader:
 
     async def _try_election(self) -> None:
         """Becomes the publishing node if there is none. Raises EtcdError."""
-        writer, lease = self._writer, self._membership.lease
+        writer, lease, dead = self._writer, self._membership.lease, self._predecessor
         if self._view.is_offline() or not self._membership.has_valid_lease:
             return
         if writer not in (None, NOBODY, self._me):
@@ -208,6 +210,10 @@ class Leader:
             if writer is None:
                 log.warning("the node that published to the object store has died; taking over")
                 self._waits_until_s = trio.current_time() + self._lease_s
+                if not self._membership.expires and (lost_s := self._membership.lost.get(dead)):
+                    self._waits_until_s = (
+                        lost_s + self._lease_s
+                    )  # the quorum may have returned much later
 
     async def _resolve_unsure(self) -> None:
         """Accepts the new publishing node's records of objects that this node was changing when its term ended."""

@@ -20,7 +20,7 @@ HURRY_S = 2.0  # without a cluster, a request ends the delays of rules for this 
 async def do_job_end(node: Node, request: JobEndRequest, job: Job) -> DrainAnswer:
     if request.task == "give_up_silent":
         if node.cluster is not None:
-            node.cluster.replicas.job_failures.is_ending = True
+            node.cluster.replicas.job_failures.given_up_s = trio.current_time()
         return DrainAnswer()
     await node.vfs.writing.catch_up()
     if (cluster := node.cluster) is None:

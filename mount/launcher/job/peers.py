@@ -27,7 +27,8 @@ class JobPeers:
     """The members of the cluster of *run*, as of the last look at which etcd has answered.
 
     `paused`: members without a heartbeat. `lost`: nodes that the worker has proved dead, also without etcd.
-    `refusing`: nodes whose port has refused the last connection.
+    `refusing`: nodes whose port has refused the last connection. `has_moved_on`: the job continues or ends without the
+    nodes that are silent now.
     """
 
     def __init__(self, run: RunDir) -> None:
@@ -37,7 +38,7 @@ class JobPeers:
         self.paused: set[str] = set()
         self.lost: set[str] = set()
         self.refusing: set[str] = set()
-        self._gives_up = False
+        self._gives_up = self.has_moved_on = False
         self._addresses: dict[str, str] = {}
         self._seen_s: dict[str, float] = {}
         self._answered_s = self._looked_s = time.monotonic()
@@ -65,7 +66,8 @@ class JobPeers:
             self.leaving = {name for name, node in nodes.items() if node["leaving"]}
             self._answered_s = time.monotonic()
             self.note_seen(nodes)
-        if self._gives_up or was_told_to_stop():  # each time, as the worker may be a new one
+        # each time, as the worker may be a new one
+        if self._gives_up or self.has_moved_on or was_told_to_stop():
             ask_within(self._run, JobEndRequest("give_up_silent"), CLIENT_S)
 
     def note_seen(self, nodes: Collection[str]) -> None:

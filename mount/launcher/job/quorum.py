@@ -19,6 +19,7 @@ import contextlib
 import os
 import signal
 import threading
+import time
 from collections.abc import Collection
 
 import msgspec
@@ -27,6 +28,7 @@ from fs.errors import CkptfsError
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, StoreError, StoreRefused
 from mount.cli.output import say_error, say_warnings
 from mount.cli.status import agent_report
+from mount.launcher.job.board_roll_call import BoardRollCall
 from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting, Stage, listed
@@ -79,6 +81,7 @@ class QuorumWatch:
         self._mount = mount
         self._peers = peers
         self._tie = TieBreak(meeting)
+        self._roll = BoardRollCall(meeting)
         self._voters: set[str] = set()
         self._locked_looks = 0
         self.is_lost = self.is_dropped = False
@@ -99,8 +102,7 @@ class QuorumWatch:
             meeting.refresh()
         if not self._mount.run.is_live() or self._is_finished():
             return
-        if self._has_gone_on_without_silent():
-            peers.give_up_silent()
+        peers.has_moved_on = self._has_gone_on_without_silent()
         if meeting.node in meeting.posted(DROPPED):
             self._stand_down()
         elif peers.outage_s:
@@ -116,13 +118,17 @@ class QuorumWatch:
         return meeting.nodes - {meeting.node} - meeting.at(Stage.LEFT) - meeting.posted(DROPPED)
 
     def _has_gone_on_without_silent(self) -> bool:
-        """Returns whether a node that is only silent was dropped, or the scheduler has sent its replacement."""
+        """Returns whether a node that is only silent was dropped or replaced, or has vanished from an ended job."""
         meeting, peers, silent = self._meeting, self._peers, self._peers.paused
         if peers.outage_s > self._mount.settings.lease_s:
             silent = peers.members - peers.lost - {meeting.node}
         is_full = meeting.step.takes_latecomers and len(peers.members) >= meeting.step.most_nodes
         is_replaced = silent and is_full and meeting.posted("late") - meeting.nodes
-        return bool(is_replaced or peers.paused & meeting.posted(DROPPED))
+        return bool(
+            self._roll.have_vanished(peers.members, silent, time.monotonic())
+            or is_replaced
+            or peers.paused & meeting.posted(DROPPED)
+        )
 
     def _are_dead(self, nodes: set[str]) -> bool:
         return bool(nodes) and self._peers.dead(nodes, self._mount.patience.lease_s) == nodes

@@ -10,17 +10,20 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 import threading
 import time
 from collections.abc import Collection
 
 from fs.errors import CkptfsError
-from mount.cli.output import say_error
+from mount.cli.output import say_error, say_warnings
 from mount.cli.status import report_of
+from mount.launcher.job.allocation import time_limit_s
 from mount.launcher.job.bulletin import Bulletin
 from mount.launcher.job.kept_log import KeptLog
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.problems import REPEAT_S, ProblemNews, problems_in
+from mount.launcher.job.upload_forecast import UploadForecast
 from mount.system.run_dir import RunDir
 
 # each status asks the elected node, so all nodes but the first look less often
@@ -37,6 +40,7 @@ class Relay:
         self._is_first = is_first
         self._bulletin = Bulletin(run, is_first=is_first)
         self._news = ProblemNews()
+        self._forecast = UploadForecast(time_limit_s(os.environ))
         self._is_ending = False
         self._has_trouble = False
         self._stop = threading.Event()
@@ -82,6 +86,9 @@ class Relay:
         is_elected = "cluster" in report and (report["cluster"] or {}).get(
             "is_publishing_node", True
         )
+        if self._is_first and not self._is_ending and report.get("durable"):
+            self._forecast.note(report["durable"], time.time())
+            say_warnings(self._forecast.take_warnings())
         if is_last:  # only events: the end of the job says what is left to upload
             report = {"state": report["state"], "warnings": report.get("warnings", [])}
         problems = problems_in(report, is_ending=self._is_ending)

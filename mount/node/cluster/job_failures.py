@@ -23,10 +23,10 @@ RANK_VARIABLE = b"TORCHELASTIC_RESTART_COUNT="
 
 
 class JobFailures:
-    """Implements replicator.probes.JobSigns. `is_ending`: the command has failed, or is being terminated."""
+    """Implements replicator.probes.JobSigns. `given_up_s`: when the launcher last gave up the silent nodes."""
 
     def __init__(self, core: Core) -> None:
-        self.is_ending = False
+        self.given_up_s = -math.inf
         self._journal = core.own_files.journal
         self._calls = core.kernel.calls
         self._callers: deque[int] = deque(maxlen=MAX_CALLERS)
@@ -37,7 +37,7 @@ class JobFailures:
 
     def has_failed(self, since_s: float) -> bool:
         since_ns = self._journal.now_ns() - (trio.current_time() - since_s) * 1e9
-        return self.is_ending or self._journal.failed_ns > since_ns
+        return self.given_up_s > since_s or self._journal.failed_ns > since_ns
 
     async def has_regrouped(self, since_s: float) -> bool:
         self.note_callers()

@@ -21,9 +21,9 @@ from unittest import mock
 
 import trio
 
+from fs.errors import CkptfsError
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
-from mount.protocol.errors import CommandError
 from tests.cluster.simulation.test_flock import File, start_locks
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import ETCD, LINKS, PEERS, STORE, RemoteStore
@@ -202,7 +202,7 @@ async def hold_up(cluster, pause: Pause):
 async def upload_rest(node):
     """Like `ckptfs run`, believes the first answer that nothing is left."""
     while True:
-        with contextlib.suppress(CommandError):
+        with contextlib.suppress(CkptfsError):
             await node.ask("drain", timeout_s=2.0, confirm=True)
             if not (await node.ask("unsaved")).unsaved:
                 return

@@ -88,6 +88,21 @@ def test_a_node_is_dead_only_on_proof(trouble, sign, is_dead, monkeypatch):
     play(story)
 
 
+@pytest.mark.parametrize("cut_s", [20, 21.5, 23])
+def test_a_failed_node_ends_no_lease_when_its_link_returns(cut_s):
+    async def story(cluster, a, b):
+        lease = a.parts.cluster.names.membership.lease
+        b.cut()
+        await b.ask("job_end", task="give_up_silent")
+        await cluster.sleep(cut_s)
+        b.heal()
+        await cluster.sleep(SOON_S)
+        assert await members_of(b) == ("ab", "")
+        assert a.parts.cluster.names.membership.lease == lease
+
+    play(story)
+
+
 def test_a_lease_that_the_user_has_set_expires():
     async def story(cluster, a, b):
         b.power_off()

@@ -13,7 +13,8 @@ import greenlet
 import pytest
 
 from mount.config.settings import Settings
-from mount.launcher.job.meeting import Meeting
+from mount.launcher.job.board_roll_call import VANISHED_S, BoardRollCall
+from mount.launcher.job.meeting import Meeting, Stage
 from mount.launcher.job.quorum import DROPPED, TieBreak
 from mount.launcher.job.step import JobStep
 from mount.launcher.job.team import OUTAGE_LEASES
@@ -201,4 +202,35 @@ def test_node_that_is_cut_off_loses_to_a_quorum(site, net):
     assert a.wait() == 6 and "was cut off" in a.output, a.output
     site.flag("end")
     assert (b.wait(), c.wait()) == (0, 0), b.output + c.output
+    assert is_stored(site, 2) and site.is_released()
+
+
+@pytest.mark.parametrize(
+    ("has_ended", "is_alive", "look_s"), [(1, 0, 2), (0, 0, 2), (1, 1, 2), (1, 0, 200)]
+)
+def test_only_an_ended_job_gives_up_a_node_without_any_sign(has_ended, is_alive, look_s):
+    """With long times between the looks, the store hangs."""
+    notes = {}
+    board = SimpleNamespace(is_private=True, names=lambda: set(notes), write=notes.__setitem__)
+    a, b = (Meeting(board, JobStep("job", "0", 0, 2, 0, node), [], "session") for node in "ab")
+    if has_ended:
+        b.mark(Stage.ENDED)
+    calls = BoardRollCall(a), BoardRollCall(b)
+    for now_s in range(0, 600, look_s):
+        if is_alive:
+            assert not calls[0].have_vanished({"a", "b"}, {"b"}, now_s)
+        is_due = has_ended and not is_alive and look_s == 2 and now_s > VANISHED_S
+        assert calls[1].have_vanished({"a", "b"}, {"a"}, now_s) == is_due
+
+
+@with_etcd
+@long
+def test_successful_survivor_ends_without_a_signal(site, net):
+    a, b = site.start_step({"a": REPLICATED + "await never", "b": "await cut"})
+    a.until_printed("ready")
+    net.cut("a")
+    a.kill_all()
+    site.flag("cut")
+    time.sleep(VANISHED_S)
+    b.succeeds()
     assert is_stored(site, 2) and site.is_released()

@@ -1,0 +1,41 @@
+"""Asks through the store whether silent nodes live, when the commands of all other nodes have ended.
+
+No failure of the job will show their death then, and some schedulers send no signal. A node behind a broken link
+still writes notes to the board: alive.SESSION.NODE+N.
+"""
+
+from __future__ import annotations
+
+from mount.launcher.job.meeting import Meeting, Stage
+
+ALIVE = "alive"
+VANISHED_S = 90.0  # NFS can show a new note a minute late
+NOTE_S = 15.0
+LOOK_S = 5.0  # a longer time between two looks is a pause of the store, or of this node
+
+
+class BoardRollCall:
+    """This node's questions and answers on the board of *meeting*."""
+
+    def __init__(self, meeting: Meeting) -> None:
+        self._meeting = meeting
+        self._notes: set[str] = set()
+        self._looked_s = self._noted_s = self._unanswered_s = 0.0
+
+    def have_vanished(self, members: set[str], silent: set[str], now_s: float) -> bool:
+        """Takes the next step. *silent*: the *members* that this node does not hear over the network."""
+        meeting, passed_s, self._looked_s = self._meeting, now_s - self._looked_s, now_s
+        if silent:
+            meeting.refresh()
+        ended = meeting.at(Stage.ENDED) | meeting.at(Stage.LEFT)
+        if silent and ended and now_s - self._noted_s >= NOTE_S:
+            self._noted_s = now_s
+            meeting.post(ALIVE, f"{meeting.node}+{now_s:.0f}")
+        notes = {note for note in meeting.posted(ALIVE) if note.partition("+")[0] in silent}
+        is_last = meeting.node in ended and members - ended <= silent
+        if not (silent and is_last) or meeting.outage_s or notes - self._notes:
+            self._unanswered_s = 0.0
+        else:
+            self._unanswered_s += min(passed_s, LOOK_S)
+        self._notes = notes
+        return self._unanswered_s > VANISHED_S
