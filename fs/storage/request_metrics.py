@@ -22,6 +22,7 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
     UploadMissing,
+    is_silence,
 )
 
 SECONDS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0)
@@ -78,6 +79,7 @@ class Outage(NamedTuple):
     first_s: float
     last_s: float
     reason: str
+    is_silent: bool = False  # the last one has got no answer
 
 
 @dataclass(eq=False)
@@ -150,7 +152,7 @@ class MeteredStore:
                 with self._while_running(name, args):
                     result = found(*args, **kwargs)
             except StoreError as error:
-                self._count(name, outcome_of(error), began_s, 0, 0, str(error))
+                self._count(name, outcome_of(error), began_s, 0, 0, error)
                 raise
             sent = len(args[_BODY_AT[name]]) if name in _BODY_AT else 0
             received = 0
@@ -164,13 +166,20 @@ class MeteredStore:
         return counted
 
     def _count(
-        self, name: str, outcome: str, began_s: float, sent: int, received: int, reason: str = ""
+        self,
+        name: str,
+        outcome: str,
+        began_s: float,
+        sent: int,
+        received: int,
+        error: StoreError | None = None,
     ) -> None:
         took_s, now_s = time.perf_counter() - began_s, time.monotonic()
         with self._lock:
-            if outcome in FAILED:
+            if error is not None and outcome in FAILED:
                 before = self.failing()
-                self._failing = Outage(now_s if before is None else before.first_s, now_s, reason)
+                first_s = now_s if before is None else before.first_s
+                self._failing = Outage(first_s, now_s, str(error), is_silence(error))
             else:
                 self._failing = None
             self.refusals += outcome == "refused"

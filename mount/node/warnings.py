@@ -36,6 +36,12 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
             f"the store {store.describe()} has left requests unanswered for {silent_s:.0f} s, so uploads wait: "
             "check whether it hangs or is overloaded"
         )
+    elif node.core.resources.is_job and store and (outage := store.failing()) and outage.is_silent:
+        if (silent_s := outage.last_s - outage.first_s) > 2 * SILENT_S:
+            found.append(
+                f"the store {store.describe()} has been unreachable for {silent_s:.0f} s, so uploads wait: "
+                "check its endpoint and the network"
+            )
     if (uploads := node.uploads) is not None:
         found += uploads.claim.ownership.warnings()
         found += uploads.object_check.warnings(with_name=is_manager)

@@ -199,7 +199,7 @@ class Enrolment(NamedTuple):
                     grant = await protocol.ask_any([target], context, question)
                 except NoGrant as error:
                     problem = str(error)
-                    if is_patient and not isinstance(error, protocol.NoAnswer):
+                    if is_patient and not isinstance(error, protocol.SilentNode):
                         refused_s += RETRY_S
                     await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
                     continue

@@ -78,7 +78,7 @@ class JoinRefused(CkptfsError):
     """A node refuses, and would refuse again."""
 
 
-class NoAnswer(NoGrant):
+class SilentNode(NoGrant):
     """The node or its etcd is silent, and may only be paused."""
 
 
@@ -128,10 +128,10 @@ async def ask(address: Address, context: ssl.SSLContext, question: Question) -> 
             raise JoinRefused(
                 f"{address}: its certificate is not valid: {cause.verify_message}; check the address and the clocks"
             ) from None
-        kind = NoAnswer if isinstance(cause, trio.TooSlowError) else NoGrant
+        kind = SilentNode if isinstance(cause, trio.TooSlowError) else NoGrant
         raise kind(f"{address}: {_reason(cause)}; check the address and the firewall") from None
     if grant.refusal == NO_QUORUM:
-        raise NoAnswer(f"{address} refuses: {grant.refusal}")
+        raise SilentNode(f"{address} refuses: {grant.refusal}")
     if grant.refusal:
         raise (NoGrant if grant.may_retry else JoinRefused)(f"{address} refuses: {grant.refusal}")
     return grant

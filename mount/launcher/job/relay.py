@@ -16,6 +16,7 @@ import time
 from collections.abc import Collection
 
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_within
 from mount.cli.output import say_error, say_warnings
 from mount.cli.status import report_of
 from mount.launcher.job.allocation import time_limit_s
@@ -23,7 +24,9 @@ from mount.launcher.job.bulletin import Bulletin
 from mount.launcher.job.kept_log import KeptLog
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.problems import REPEAT_S, ProblemNews, problems_in
+from mount.launcher.job.processes import was_told_to_stop
 from mount.launcher.job.upload_forecast import UploadForecast
+from mount.protocol.requests import JobEndRequest
 from mount.system.run_dir import RunDir
 
 # each status asks the elected node, so all nodes but the first look less often
@@ -78,6 +81,10 @@ class Relay:
         poll_s, is_last = FIRST_NODE_POLL_S if self._is_first else POLL_S, False
         while not is_last:
             is_last = self._stop.wait(CONFIRM_S if self._news.unconfirmed else poll_s)
+            with contextlib.suppress(CkptfsError, OSError):
+                if was_told_to_stop() and not self._is_ending:
+                    # SIGKILL may come before the command ends, so rules delay no upload any more
+                    ask_within(self._run, JobEndRequest("hurry"), LAST_LOOK_S)
             with contextlib.suppress(CkptfsError, OSError):
                 self._look(is_last=is_last)
 

@@ -156,7 +156,8 @@ def test_a_paused_node_keeps_its_lock():
 
 
 @pytest.mark.parametrize(
-    "awaited", ["etcd has not answered", "node b has been silent", "node b does not"]
+    "awaited",
+    ["etcd has not answered", "node b has been silent", "node b does not", "been unreachable"],
 )
 def test_the_output_names_a_wait_once_a_minute(awaited):
     async def story(cluster, a, b):
@@ -165,6 +166,8 @@ def test_the_output_names_a_wait_once_a_minute(awaited):
         await b.write("weights", DATA)
         cluster.nursery.start_soon(a.read, "weights")
         cluster.etcd.is_up = "etcd" not in awaited
+        if "unreachable" in awaited:
+            a.cut(STORE)
         if "silent" in awaited:
             b.freeze()
         with trio.move_on_after(180):

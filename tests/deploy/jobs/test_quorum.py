@@ -213,6 +213,7 @@ def test_only_an_ended_job_gives_up_a_node_without_any_sign(has_ended, is_alive,
     notes = {}
     board = SimpleNamespace(is_private=True, names=lambda: set(notes), write=notes.__setitem__)
     a, b = (Meeting(board, JobStep("job", "0", 0, 2, 0, node), [], "session") for node in "ab")
+    a.nodes = b.nodes = {"a", "b"}
     if has_ended:
         b.mark(Stage.ENDED)
     calls = BoardRollCall(a), BoardRollCall(b)

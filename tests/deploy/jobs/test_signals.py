@@ -12,6 +12,7 @@ import pytest
 
 from fs.fuse.exit_status import read_proc
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
+from tests.deploy.jobs.test_failed_node import TWO_SAVES, is_stored
 from tests.deploy.jobs.test_tasks import start, start_all
 from tests.support.waiting import wait_until
 
@@ -157,3 +158,14 @@ def test_worker_that_cannot_start_ends_the_job(site):
     site.flag("go")
     assert task.wait() == 6 and "Input/output error" in task.output
     assert "the mount has ended early" in task.output
+
+
+def test_sigterm_ends_the_delays_of_rules_while_the_command_hangs(site):
+    site.config.write_text(HOURLY)
+    task = site.start(f"trap '' TERM; {TWO_SAVES} echo ready; await end")
+    task.until_printed("ready")
+    assert not is_stored(site, 2)
+    task.signal_all(signal.SIGTERM)
+    wait_until(lambda: is_stored(site, 2), "the upload")
+    site.flag("end")
+    task.succeeds()
