@@ -321,8 +321,8 @@ class PlainDirectory(Protocol):
         """Records the earlier mode of a plain file that a user has restricted, so that its successor is too."""
         ...
 
-    def make_writable(self, prefix: str) -> None:
-        """Lets the owner of a directory change it, if it exists and is this user's."""
+    def set_writable(self, prefix: str, is_writable: bool) -> None:
+        """Sets whether the owner of a directory may change it, if it exists and is this user's."""
         ...
 
     def keep_beside(self, key: str) -> str:

@@ -64,7 +64,7 @@ _KEY_AT = {
     "add_lines": 0,
     "keep_beside": 0,
     "note_mode": 0,
-    "make_writable": 0,
+    "set_writable": 0,
     "set_times": 0,
     "rename": 1,
     "complete_as": 0,

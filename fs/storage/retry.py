@@ -9,12 +9,14 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
+import os
 import random
 import time
-from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 import trio
 
@@ -25,6 +27,7 @@ from fs.storage.base import (
     StoreRefused,
     UploadMissing,
     is_silence,
+    lacks_space,
 )
 from fs.storage.pace import Pace
 from fs.threads import run_in_thread
@@ -37,6 +40,8 @@ REFUSED_FIRST_S, REFUSED_CAP_S = 2.0, 60.0
 LOG_EVERY_S = 60.0
 REFUSED_S = 60.0  # for how long errors may last, if silence may last for ever
 START_RETRY_S = 2.0
+# answers of a broken filesystem; other nodes report only the text
+_BROKEN = tuple(map(os.strerror, (errno.EIO, errno.ESTALE, errno.ESHUTDOWN, errno.ENOTCONN)))
 
 
 class UploadProblem(NamedTuple):
@@ -253,3 +258,11 @@ class StoreCaller:
         again = "retrying about once a minute" if problem.permanent else "retrying"
         text = f"{action} {problem.key}: {problem.reason} (attempt {problem.attempts}; {again})"
         log.log(level, text)
+
+
+def only_refuses(troubles: Collection[Mapping[str, Any]]) -> bool:
+    """Returns whether uploads fail, and none of them for lack of an answer. *troubles*: as in the status."""
+    return bool(troubles) and all(
+        one["permanent"] or lacks_space(one["reason"]) or one["reason"].endswith(_BROKEN)
+        for one in troubles
+    )

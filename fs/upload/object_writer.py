@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import stat
+import threading
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
@@ -68,6 +69,8 @@ from fs.upload.stages import MAX_STEPS
 from fs.upload.stored_tables import update_table
 
 log = logging.getLogger("ckptfs.upload")
+
+_RELOCKING = threading.Lock()  # one deletion must not protect a directory again during another
 
 PERMISSION_POLL_S = 0.1
 MAX_APPEND_BYTES = 64 << 20
@@ -356,12 +359,21 @@ class ObjectWriter:
 
         directory = as_directory(self._transfer.store)
         unlocked = self._unlocked_for(found) if directory and found else []
+        attrs = {prefix: self._transfer.paths.find(prefix) for prefix in unlocked}
+        relocked = [
+            prefix for prefix, attr in attrs.items() if attr and not attr.mode & stat.S_IWUSR
+        ]
 
         def request(expect: str | None) -> str:
-            for prefix in unlocked:
-                assert directory is not None
-                directory.make_writable(prefix)
-            self._transfer.store.delete(key, expect)
+            with contextlib.ExitStack() as stack:
+                if relocked:
+                    stack.enter_context(_RELOCKING)
+                for prefix in unlocked:
+                    assert directory is not None
+                    directory.set_writable(prefix, True)
+                    if prefix in relocked:
+                        stack.callback(directory.set_writable, prefix, False)
+                self._transfer.store.delete(key, expect)
             return ""
 
         await self._change(key, None, "deleting", request, check)

@@ -10,8 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
+import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import Literal
 
 import click
@@ -83,6 +86,8 @@ HARMLESS_OUTCOMES = {
     "unchecked": "without a checksum to compare with",
 }
 
+LATE_S = 22.0  # a `wait` that gets answers ends within this time after its timeout
+
 
 def _with_link_targets(paths: tuple[str, ...]) -> list[str]:
     """Returns these paths, and the targets of symlinks if they are on the same mount. Raises NoSuchMount."""
@@ -129,7 +134,29 @@ def wait(
 
     Example: ckptfs wait /fsx/me/run/step_100 --until durable --timeout 10m
     """
-    return wait_for(paths, until, timeout_s, quiet=quiet, as_json=as_json)
+    with _limit_in_job(paths[0], timeout_s, as_json=as_json):
+        return wait_for(paths, until, timeout_s, quiet=quiet, as_json=as_json)
+
+
+@contextlib.contextmanager
+def _limit_in_job(path: str, timeout_s: float | None, *, as_json: bool) -> Iterator[None]:
+    """Ends the command some time after its timeout. In a job, even the lookup of a path can wait without a limit."""
+
+    def give_up() -> None:
+        say_error(f"{path}: timed out; the mount waits for the store, etcd or another node")
+        if as_json:
+            counts = {"unsaved_count": 0, "skipped_count": 0, "unsaved": []}
+            print_json({"reached": False, "timed_out": True, **counts})
+            sys.stdout.flush()
+        os._exit(EXIT_TIMED_OUT)
+
+    timer = threading.Timer(min((timeout_s or 0) + LATE_S, threading.TIMEOUT_MAX), give_up)
+    if timeout_s is not None and "CKPTFS_DIR" in os.environ:
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def wait_for(

@@ -6,7 +6,7 @@ import heapq
 from typing import Any
 
 from fs.cache.eviction_policy import EvictionClass
-from fs.storage.base import lacks_space
+from fs.storage.retry import only_refuses
 from fs.threads import in_slices
 from fs.types import InodeNumber
 from fs.upload.durability import HELD, LOCAL, UPLOADING
@@ -38,9 +38,7 @@ async def expects_room(core: Core, uploads: Uploads, coordinator: Coordinator) -
         return True  # the elected node or etcd is silent
     status: dict[str, Any] = progress.status
     is_silent = uploads.metered_store.silent_for_s() > SILENT_S
-    if not is_silent and any(
-        trouble["permanent"] or lacks_space(trouble["reason"]) for trouble in status["troubles"]
-    ):
+    if not is_silent and only_refuses(status["troubles"]):
         return False
     # Held files and deleted checkpoints wait for other uploads. Without any, they would wait for ever.
     is_busy = bool(is_silent or status["uploading_count"] or status["trouble_count"])

@@ -36,8 +36,9 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
             f"the store {store.describe()} has left requests unanswered for {silent_s:.0f} s, so uploads wait: "
             "check whether it hangs or is overloaded"
         )
-    elif node.core.resources.is_job and store and (outage := store.failing()) and outage.is_silent:
-        if (silent_s := outage.last_s - outage.first_s) > 2 * SILENT_S:
+    elif store is not None and node.core.resources.is_job and (outage := store.failing()):
+        silent_s = time.monotonic() - outage.first_s
+        if outage.is_silent and silent_s > 2 * SILENT_S:
             found.append(
                 f"the store {store.describe()} has been unreachable for {silent_s:.0f} s, so uploads wait: "
                 "check its endpoint and the network"

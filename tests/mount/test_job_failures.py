@@ -2,19 +2,25 @@
 
 import math
 import subprocess
-import time
+
+import pytest
 
 from mount.node.cluster.job_failures import youngest_rank_s
 
 
-def test_only_the_start_of_a_rank_counts():
-    script = "read _; sh -c 'echo $$; read _'; true"
-    for variables, is_rank in (({"TORCHELASTIC_RESTART_COUNT": "0"}, True), ({"RANK": "0"}, False)):
-        with subprocess.Popen(
-            ["/bin/sh", "-c", script], env=variables, stdin=-1, stdout=-1, bufsize=0
-        ) as rank:
-            time.sleep(0.3)
-            rank.stdin.write(b"\n")
-            age_s = youngest_rank_s([int(rank.stdout.readline()), 0])
-        assert age_s > 0.25, "the worker of a data loader has the age of its rank"
-        assert math.isfinite(age_s) == is_rank
+@pytest.mark.parametrize(
+    ("of_parent", "of_child", "is_rank"),
+    [
+        ("CKPTFS_DIR", "TORCHELASTIC_RESTART_COUNT", True),
+        ("CKPTFS_DIR", "RANK", False),
+        ("OUTSIDE_THE_JOB", "TORCHELASTIC_RESTART_COUNT", False),
+    ],
+)
+def test_only_the_start_of_a_rank_counts(of_parent, of_child, is_rank):
+    rank = "sleep 0.3; sh -c 'echo $$; read _'; true"
+    command = "/bin/sh", "-c", f'{of_child}=0 sh -c "$0"; true', rank
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, env={of_parent: "/"}, **pipes) as launcher:
+        age_s = youngest_rank_s([int(launcher.stdout.readline()), 0])
+    assert age_s > 0.25, "the worker of a data loader has the age of its rank"
+    assert math.isfinite(age_s) == is_rank

@@ -160,14 +160,15 @@ class Directories:
             if status.st_mtime_ns not in (mtime_ns, mtime_ns - mtime_ns % 10**9):
                 os.utime(path, ns=(status.st_atime_ns, mtime_ns))
 
-    def make_writable(self, key: str) -> None:
+    def set_writable(self, key: str, is_writable: bool) -> None:
         with (
             self.lock,
             contextlib.suppress(*MISSING),
             if_permitted(),
             self._tree.directory(key) as path,
         ):
-            os.chmod(path, stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR)
+            mode = stat.S_IMODE(os.stat(path).st_mode) & ~stat.S_IWUSR
+            os.chmod(path, mode | stat.S_IWUSR * is_writable)
 
     def delete(self, key: str, expect: str | None) -> None:
         """Removes a directory, now or with its last file."""

@@ -289,9 +289,9 @@ class DirectoryStore:
         with self._errors("opening", key), self._files.opened(key) as (fd, info):
             return OpenObject(os.dup(fd), info)
 
-    def make_writable(self, prefix: str) -> None:
+    def set_writable(self, prefix: str, is_writable: bool) -> None:
         with self._errors("changing the mode of", prefix):
-            self._directories.make_writable(prefix)
+            self._directories.set_writable(prefix, is_writable)
 
     def note_mode(self, key: str, mode: int) -> None:
         with self._errors("reading", key), contextlib.suppress(PermissionError):

@@ -33,7 +33,7 @@ from mount.launcher.job.claim import JobClaim, Silence, place_of
 from mount.launcher.job.meeting import Meeting, Stage, pauses
 from mount.launcher.job.presence import BEAT_S, Sighting, StartNotes, StartPresence
 from mount.launcher.job.processes import pause_start
-from mount.launcher.job.start_waits import NOTICE_S, WaitNotice, is_outage
+from mount.launcher.job.start_waits import NOTICE_S, Stopwatch, WaitNotice, is_outage
 from mount.launcher.job.step import JobStep
 from mount.launcher.job.turns import Action, JobStart, Phase, Turn, choose_turn, phase_for
 from mount.system.run_dir import RunDir
@@ -197,16 +197,18 @@ class JobEntry:
             if not self._notes.path.exists():
                 make_hidden(self._claim.store)
         notice, shown = WaitNotice(3 * BEAT_S), None
+        failing = Stopwatch()
         for pause_s in pauses():
             try:
                 others = self._others.find(free)
             except OSError as error:
                 # NFS also answers ESTALE for a note that was just replaced
-                if not is_outage(error):
+                if not is_outage(error, failing.look()):
                     break
                 notice.update(f"the store ({error})")
                 pause_start(POLL_S)
                 continue
+            failing = Stopwatch()
             turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
             action, cause = turn
             # train.py saves step_500, and submits its evaluation or its successor

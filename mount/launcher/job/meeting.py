@@ -146,7 +146,7 @@ class Meeting:
 
     def pause(self, notice: WaitNotice, whom: str, seconds: float) -> None:
         """Makes one turn of a wait in the start. Raises CkptfsError after a signal, or if the board keeps refusing."""
-        if self.outage_s > REFUSED_S and not is_outage(self._error):
+        if self.outage_s > REFUSED_S and not is_outage(self._error, self.outage_s):
             raise _cannot_meet(self._board, self._error)
         notice.update(f"the store ({self._error})" if self.outage_s else whom)
         pause_start(seconds)
@@ -432,14 +432,17 @@ def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False)
             if isinstance(main.error, NotPrivate) and len(arrivals) == 1:
                 raise main.error
             may_be_alone = may_be_alone and not main.has_company
-            if is_outage(main.error):
+            if any(one.error is None for one in arrivals):
+                refused = Stopwatch()
+            failed_s = refused.look()
+            if is_outage(main.error, failed_s):
                 alone = Stopwatch()  # the others cannot show themselves either
             if may_be_alone:
                 if alone.look() > patience_s and not main.awaits_admission:
                     break
-            elif any(one.error is None or is_outage(one.error) for one in arrivals):
-                refused = Stopwatch()
-            elif refused.look() > REFUSED_S:
+            elif failed_s > REFUSED_S and not any(
+                is_outage(one.error, failed_s) for one in arrivals
+            ):
                 raise _cannot_meet(boards[0], main.error)
             hint = "; each node must run `ckptfs run` once, with the same store" * (
                 waited_s > NOTICE_S

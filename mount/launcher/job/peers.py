@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fs.errors import CkptfsError
 from mount.cli.calls import ask_within
-from mount.launcher.job.processes import was_told_to_stop
+from mount.launcher.job.processes import is_terminated
 from mount.protocol.client import CLIENT_S
 from mount.protocol.requests import JobEndRequest, NodesRequest
 from mount.system.run_dir import RunDir
@@ -67,7 +67,7 @@ class JobPeers:
             self._answered_s = time.monotonic()
             self.note_seen(nodes)
         # each time, as the worker may be a new one
-        if self._gives_up or self.has_moved_on or was_told_to_stop():
+        if self._gives_up or self.has_moved_on or is_terminated():
             ask_within(self._run, JobEndRequest("give_up_silent"), CLIENT_S)
 
     def note_seen(self, nodes: Collection[str]) -> None:

@@ -135,6 +135,11 @@ def _await_signal(numbers: Collection[int], seconds: float) -> signal.struct_sig
     return received
 
 
+def is_terminated() -> bool:
+    """Returns whether this process has got SIGTERM. Commands outlive other signals, such as SIGHUP, for days."""
+    return signal.SIGTERM in _taken | signal.sigpending()
+
+
 def was_told_to_stop() -> bool:
     """Returns whether this process has got a signal that ends a job, as opposed to a warning."""
     return not STOPPING.isdisjoint(_taken | signal.sigpending())

@@ -24,7 +24,7 @@ from mount.launcher.job.bulletin import Bulletin
 from mount.launcher.job.kept_log import KeptLog
 from mount.launcher.job.places import state_directory
 from mount.launcher.job.problems import REPEAT_S, ProblemNews, problems_in
-from mount.launcher.job.processes import was_told_to_stop
+from mount.launcher.job.processes import is_terminated
 from mount.launcher.job.upload_forecast import UploadForecast
 from mount.protocol.requests import JobEndRequest
 from mount.system.run_dir import RunDir
@@ -82,7 +82,7 @@ class Relay:
         while not is_last:
             is_last = self._stop.wait(CONFIRM_S if self._news.unconfirmed else poll_s)
             with contextlib.suppress(CkptfsError, OSError):
-                if was_told_to_stop() and not self._is_ending:
+                if is_terminated() and not self._is_ending:
                     # SIGKILL may come before the command ends, so rules delay no upload any more
                     ask_within(self._run, JobEndRequest("hurry"), LAST_LOOK_S)
             with contextlib.suppress(CkptfsError, OSError):

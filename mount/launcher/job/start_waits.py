@@ -17,12 +17,19 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from fs.storage.base import ObjectMissing, StoreError, StoreRefused, TransferDamaged, lacks_space
+from fs.storage.base import (
+    ObjectMissing,
+    StoreError,
+    StoreFailed,
+    StoreRefused,
+    TransferDamaged,
+    lacks_space,
+)
 from mount.cli.output import say, say_error
 from mount.launcher.job.processes import EXIT_SIGNAL, STOPPING, pause_start
 
 FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
-RETRY_S = 2.0
+RETRY_S, FAILED_S = 2.0, 130.0
 LOOK_S = 7.0  # a longer time between two looks is a pause of the store, or of this process
 SIGNAL_LOOKS, SIGNAL_LOOK_S = 10, 0.5  # for the main thread to take a signal
 MAX_DAMAGED = 10  # transfers; then the object itself is damaged
@@ -55,14 +62,16 @@ class Stopwatch:
         return self._watched_s
 
 
-def is_outage(error: BaseException | None) -> bool:
-    """Returns whether an error shows a store that does not answer. A refusal is an answer."""
+def is_outage(error: BaseException | None, lasted_s: float = 0.0) -> bool:
+    """Returns whether an error is worth waiting for. A refusal is not, nor an error of a filesystem that lasts."""
     if isinstance(error, (NotADirectoryError, IsADirectoryError)):
         return False
     if isinstance(error, OSError):
         from fs.storage.directory.tree import os_error  # slow to import
 
         error = os_error(error, "")
+    if isinstance(error, StoreFailed) and lasted_s > FAILED_S:
+        return False
     is_answer = isinstance(error, (StoreRefused, ObjectMissing)) or lacks_space(error)
     return isinstance(error, StoreError) and not is_answer
 
@@ -70,12 +79,17 @@ def is_outage(error: BaseException | None) -> bool:
 def patiently(call: Callable[[], T], timeout_s: float = math.inf) -> T:
     """Repeats a call while the store does not answer. Raises its other errors, and JobError after a signal."""
     deadline_s, notice, damaged = time.monotonic() + timeout_s, WaitNotice(FIRST_NOTICE_S), 0
+    failing = Stopwatch()
     while True:
         try:
             return call()
         except StoreError as error:
             damaged += isinstance(error, TransferDamaged)
-            if not is_outage(error) or damaged > MAX_DAMAGED or time.monotonic() > deadline_s:
+            if (
+                not is_outage(error, failing.look())
+                or damaged > MAX_DAMAGED
+                or time.monotonic() > deadline_s
+            ):
                 raise
             notice.update(f"the store ({error})")
         pause_start(RETRY_S)

@@ -140,7 +140,7 @@ def _run_command(
             status = command.wait(POLL_S)
             if command.signalled_s > told_s:
                 told_s = command.signalled_s
-                task_link.send(link, Signalled(processes.was_told_to_stop()))
+                task_link.send(link, Signalled(processes.is_terminated()))
             if isinstance(order := _next_order(link, 0), Terminate):
                 command.terminate()
             elif isinstance(order, Exit):  # the kernel kills the command with this process

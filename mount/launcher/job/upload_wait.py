@@ -14,7 +14,6 @@ import time
 from typing import Any, Protocol
 
 from fs.errors import CkptfsError
-from fs.storage.base import lacks_space
 from mount.cli.calls import ask_within, ask_worker
 from mount.cli.output import duration_text, say_error, say_warnings
 from mount.cli.progress import ProgressBar
@@ -54,17 +53,22 @@ class Standstill:
 
     def __init__(self) -> None:
         self.stuck_s = self.working_s = 0.0
+        self._written = 0
         self._least = self._last = math.inf
 
     def note(self, uploads: dict[str, Any], passed_s: float, *, is_copying: bool = False) -> None:
         """*uploads*: the section "durable" of the status, at a time when all nodes answer."""
         left = uploads["pending_bytes"] - uploads["sent_bytes"] + uploads["pending_objects"]
         is_sending = any(one["sent_bytes"] < one["size_bytes"] for one in uploads["uploading"])
-        is_busy = left < self._last or is_sending or awaits_store(uploads)
+        hangs = left == self._last and uploads.get("awaits_store")
+        is_busy = left < self._last or is_sending or hangs or awaits_store(uploads)
+        # a loop that the script has left behind writes faster than the store
+        falls_behind = left > self._last and uploads["written_bytes"] > self._written
+        self._written = uploads["written_bytes"]
         # Under a full quota, each attempt sends the same bytes again. So only a new low is progress.
         if left < self._least:
             self.stuck_s = 0.0
-        elif _is_refused(uploads) or not (is_busy or is_copying):
+        elif (_is_refused(uploads) and not hangs) or falls_behind or not (is_busy or is_copying):
             self.stuck_s += passed_s
         if left < self._last or not awaits_store(uploads):
             self.working_s += passed_s
@@ -72,7 +76,9 @@ class Standstill:
 
 
 def _is_refused(uploads: dict[str, Any]) -> bool:
-    return any(one["permanent"] or lacks_space(one["reason"]) for one in uploads["troubles"])
+    from fs.storage.retry import only_refuses  # slow to import
+
+    return only_refuses(uploads["troubles"])
 
 
 def awaits_store(uploads: dict[str, Any]) -> bool:

@@ -59,9 +59,9 @@ def youngest_rank_s(threads: list[int]) -> float:
     for thread in threads:
         rank, process = 0, process_of(thread)
         with contextlib.suppress(OSError, IndexError):  # it has ended, or belongs to another user
-            while RANK_VARIABLE in Path(f"/proc/{process}/environ").read_bytes():
+            while RANK_VARIABLE in (variables := Path(f"/proc/{process}/environ").read_bytes()):
                 parent = int(read_proc(f"{process}/stat").rpartition(b")")[2].split()[1])
                 rank, process = process, parent
-            if rank:
+            if rank and b"CKPTFS_DIR=" in variables:  # else it is the orphan of a rank
                 youngest_s = min(youngest_s, age_s(rank) or math.inf)
     return youngest_s

@@ -1,6 +1,7 @@
 """A job waits for a part that pauses, and gives up a node only on proof. On the virtual clock."""
 
 import errno
+import itertools
 
 import pytest
 import trio
@@ -161,7 +162,7 @@ def test_a_paused_node_keeps_its_lock():
 )
 def test_the_output_names_a_wait_once_a_minute(awaited):
     async def story(cluster, a, b):
-        news, lines = ProblemNews(), []
+        news, told_s = ProblemNews(), []
         b.cut(PEERS, STORE)
         await b.write("weights", DATA)
         cluster.nursery.start_soon(a.read, "weights")
@@ -174,9 +175,11 @@ def test_the_output_names_a_wait_once_a_minute(awaited):
             while True:
                 warnings = (await a.ask("status")).status["warnings"]
                 problems = {line[:9]: line for line in warnings if awaited in line}
-                lines += news.take(problems, trio.current_time())
+                if news.take(problems, trio.current_time()):
+                    told_s.append(trio.current_time())
                 await cluster.sleep(4)
-        assert len(lines) == 3
+        pauses_s = [later - before for before, later in itertools.pairwise(told_s)]
+        assert pauses_s and all(60 <= pause_s < 75 for pause_s in pauses_s)
 
     play(story)
 

@@ -58,8 +58,11 @@ def failing(reason, *, permanent=False):
         (lambda now_s: failing("denied", permanent=True), True),
         (lambda now_s: failing("Disk quota exceeded") | {"sent_bytes": now_s % 9}, True),
         (lambda now_s: {"pending_objects": 2 + now_s % 2}, True),
+        (lambda now_s: failing("writing a.pt: Stale file handle"), True),
+        (lambda now_s: failing("denied", permanent=True) | {"awaits_store": True}, False),
+        (lambda now_s: SENDING | {"pending_bytes": 2 * now_s, "written_bytes": now_s}, True),
     ],
-    ids="slow one-part silent down one-file-refused refused quota stuck-beside-a-log".split(),
+    ids="slow one-part silent down one-file-refused refused quota stuck-beside-a-log stale then-silent loop".split(),
 )
 def test_only_a_refusal_or_a_standstill_ends_the_wait(state_at, ends):
     standstill, longest_s = Standstill(), 0
@@ -172,3 +175,11 @@ def test_ctrl_c_ends_the_wait_under_its_bar(site, slow):
         os.close(theirs)
     assert job.wait() == 6 and b"last upload:" not in shown, shown
     assert list(node.run_dir.glob("job-*/index/index.sqlite"))
+
+
+@pytest.mark.mount
+def test_directory_that_the_job_protects_again_stays_protected(account):
+    before = "mkdir best; echo 1 | tee best/w.pt > best/optim.pt; chmod a-w best"
+    job = "ls -lR > /dev/null; head -c 1M /dev/zero > final.pt; chmod u+w best; rm best/optim.pt; chmod a-w best"
+    output = account.run(f"{before}; {RUN} --over . -- $JOB; stat -c '%n %a' best; ls best", job)
+    assert output == "best 555\nw.pt\n"

@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from fs.errors import CkptfsError
-from fs.storage.base import StoreError, StoreRefused
+from fs.storage.base import StoreError, StoreFailed, StoreRefused
 from fs.storage.directory.store import DirectoryStore
 from mount.launcher.job import meeting, start_waits
 from mount.launcher.job.earlier_start import catch_up
@@ -69,7 +69,9 @@ def os_error(number):
 @pytest.mark.parametrize("pause", ["node", "errors", "blocked"])
 def test_meeting_outlasts_a_pause_of_an_hour(tmp_path, clock, capsys, pause):
     board, step = board_of(tmp_path), step_of(0, 2, may_be_alone=pause != "node")
-    stored = clock.failing(board.names, os_error(errno.EIO)) if pause == "errors" else board.names
+    stored = (
+        clock.failing(board.names, StoreError("timed out")) if pause == "errors" else board.names
+    )
 
     def names():
         if pause == "blocked":
@@ -94,6 +96,17 @@ def test_board_that_refuses_ends_the_start(tmp_path, clock, number):
     with pytest.raises(CkptfsError, match=os.strerror(number)):
         met.pause(WaitNotice(0), "a node", 1)
     assert clock.now_s < 30
+
+
+def test_lasting_error_of_the_filesystem_ends_the_start(tmp_path, clock):
+    """A hard mount waits, so an error is its answer. The job without ckptfs would fail at once."""
+    board = board_of(tmp_path)
+    board.names = clock.failing(board.names, os_error(errno.ESTALE))
+    with pytest.raises(CkptfsError, match="Stale"):
+        meeting.gather(step_of(0, 2), [board])
+    with pytest.raises(StoreFailed):
+        patiently(clock.failing(dict, StoreFailed("Stale file handle")))
+    assert 200 < clock.now_s < 400
 
 
 def test_invitation_outlasts_an_outage(tmp_path, clock):
