@@ -327,6 +327,8 @@ class S3Client:
                 f"{action}: {error}; if the service has a private certificate authority, set the option"
                 " ca_bundle to the file with its certificate"
             )
+        if isinstance(error, boto_errors.SSLError) and "WRONG_VERSION_NUMBER" in str(error):
+            return StoreRefused(f"{action}: {error}; if the endpoint has no TLS, write http://")
         return (StoreError if isinstance(error, _TEMPORARY) else StoreRefused)(f"{action}: {error}")
 
     def _learn_server_time(self, error: Any) -> None:
