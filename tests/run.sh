@@ -324,7 +324,7 @@ if [[ -n $part ]]; then
     choose_files tests.support.parts "$part"
     set -- --beyond-default "$@"
     # These have one long file, whose tests share no mount.
-    case $part in restarted* | generated | simulation-*) set -- --dist load "$@" ;; esac
+    case $part in restarted* | generated | job-pauses | simulation-*) set -- --dist load "$@" ;; esac
     [[ $part != soak ]] || export CKPTFS_SOAK_MINUTES=${CKPTFS_SOAK_MINUTES:-15}
 elif [[ -n $is_changed ]]; then
     choose_files tests.support.changes

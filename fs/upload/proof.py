@@ -126,9 +126,8 @@ class GuardedChange:
     def _keep_other(self, store: ObjectStore, info: ObjectInfo) -> None:
         kept = _copy_beside(store, info)
         if UNKNOWN_MTIME_NS != self._saved_ns < _saved_ns(info):
-            self._later = (
-                kept  # `latest` of step 3 has waited in RAM, and the other job is at step 9
-            )
+            # `latest` of step 3 has waited in RAM, and the other job is at step 9
+            self._later = kept
         else:
             self._report(OF_TWO_JOBS, kept.key.rpartition("/")[2])
 

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from typing import Literal
+from typing import Any, Literal
 
 import click
 import msgspec
@@ -103,8 +103,15 @@ def _with_link_targets(paths: tuple[str, ...]) -> list[str]:
     return found
 
 
+class _UncheckedPath(click.Path):
+    """Is not looked up while the arguments are parsed, which is before any timeout runs."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value
+
+
 @click.command(short_help="Wait until files are durable or replicated.")
-@paths_argument
+@click.argument("paths", nargs=-1, required=True, type=_UncheckedPath())
 @click.option(
     "--until",
     type=Choice(["local", "replicated", "durable"]),
@@ -135,6 +142,8 @@ def wait(
     Example: ckptfs wait /fsx/me/run/step_100 --until durable --timeout 10m
     """
     with _limit_in_job(paths[0], timeout_s, as_json=as_json):
+        for path in paths:
+            click.Path().convert(path, None, click.get_current_context())
         return wait_for(paths, until, timeout_s, quiet=quiet, as_json=as_json)
 
 

@@ -130,6 +130,7 @@ JOIN_ADVICE = (
 _JOIN_FORM = "write HOST[:PORT], as `ckptfs mount --new-cluster` or `ckptfs token` has printed it"
 METRICS_PORT = 9469
 METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to disable metrics"
+_IN_JOBS = ". [A job waits longer](jobs.md#a-job-waits), unless you set it"
 
 # The meaning of each key, for docs/configuration.md and error messages.
 DESCRIPTIONS = {
@@ -179,10 +180,11 @@ DESCRIPTIONS = {
             "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 256. "
             "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 128"
         ),
-        "full_wait_s": "how long a write waits for free memory before it fails with ENOSPC; 0 to 86400",
+        "full_wait_s": "how long a write waits for free memory before it fails with ENOSPC; 0 to 86400"
+        + _IN_JOBS,
         "read_timeout_s": (
             "how long to retry a read from another node or the store, or an fsync that waits for them, before "
-            "it fails with EIO; 1 to 86400"
+            "it fails with EIO; 1 to 86400" + _IN_JOBS
         ),
         "reserve": "share of the memory to keep free by evicting uploaded files; `0%` to `50%`",
         "umount_drain_s": "how long `umount` and `run` upload; the default counts from the last progress; 0 to 86400",
@@ -198,7 +200,8 @@ DESCRIPTIONS = {
         "tls": "directory with `ca.pem`, `node.pem` and `node.key` (see `ckptfs certs`)",
         "insecure_loopback": "no TLS between nodes; only if all nodes are mounts of one user on this machine",
         "replicas": "replicas of each file on other nodes, unless a rule sets them; 0 to 16",
-        "lease_s": "seconds without a heartbeat before a node is considered dead; 2 to 600",
+        "lease_s": "seconds without a heartbeat before a node is considered dead; 2 to 600"
+        + _IN_JOBS,
         "directory_cache_s": (
             "seconds for which a node caches the entries of directories, and attributes for stat() after a listing; "
             "0 to 10"

@@ -33,6 +33,7 @@ LONG_PARTS = {
     "uploads": "cluster/uploads/* fs/upload/* s3/*",
     "trainer": "deploy/jobs/test_trainer_outlasts_store.py",
     "job-ends": "deploy/jobs/test_last_upload.py deploy/jobs/test_quorum.py",
+    "job-pauses": "deploy/jobs/test_generated_pauses.py deploy/jobs/test_wait_stories.py",
     "jobs-1": "deploy/jobs/test_[a-k]*",
     "jobs-2": "deploy/jobs/test_[l-q]*",
     "jobs-3": "deploy/jobs/*",

@@ -41,7 +41,7 @@ from fs.storage.directory.attributes import (
 )
 from fs.storage.directory.directories import STAGING, Directories
 from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, if_permitted, read_acl
-from fs.storage.directory.tree import MISSING, Tree, descriptor, is_record, sync_parent
+from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden, is_record, sync_parent
 from fs.storage.local_ids import local_gid
 from fs.storage.object_metadata import ALL_READERS, parse_metadata
 from fs.syscalls import copy_file_range, memfd_create
@@ -205,6 +205,8 @@ class AtomicFiles:
             with contextlib.ExitStack() as stack:
                 try:
                     with self._locked(key):
+                        if expect is not None and STAGING not in key and not is_hidden(key):
+                            self._ask_server_for(key)
                         self._directories.require(key, expect)
                         path = stack.enter_context(
                             self._tree.entry(key, self._directories.make_implicit)
@@ -225,6 +227,13 @@ class AtomicFiles:
                 if before is not None:
                     self._attributes.forget(key, *{version_of(before)} - {version})
                 return
+
+    def _ask_server_for(self, key: str) -> None:
+        """Ends the caching of a name. NFS can show its old file, or none, long after another node has saved it."""
+        with contextlib.suppress(OSError), self._tree.entry(key) as path:
+            with contextlib.suppress(OSError), descriptor(os.path.dirname(path) + b"/."):
+                pass  # this drops the missing names if the directory has changed
+            os.link("/", path)  # it always fails, but only after an uncached lookup
 
     def _close_like(self, source: str, folder: bytes) -> None:
         """Closes the folder of spare copies to those who cannot reach the original."""

@@ -1,10 +1,12 @@
-"""Asks through the store whether silent nodes live, when the commands of all other nodes have ended.
+"""Asks through the store whether silent nodes live, if no failure of the job will show their death.
 
-No failure of the job will show their death then, and some schedulers send no signal. A node behind a broken link
-still writes notes to the board: alive.SESSION.NODE+N.
+That holds when the commands of all other nodes have ended. It also holds for an elastic job, which would go on without
+them, but may wait in a save. A node behind a broken link still writes notes to the board: alive.SESSION.NODE+N.
 """
 
 from __future__ import annotations
+
+import re
 
 from mount.launcher.job.meeting import Meeting, Stage
 
@@ -12,6 +14,17 @@ ALIVE = "alive"
 VANISHED_S = 90.0  # NFS can show a new note a minute late
 NOTE_S = 15.0
 LOOK_S = 5.0  # a longer time between two looks is a pause of the store, or of this node
+_NODE_RANGE = re.compile(rb"--nnodes[=\0](\d+):(?!\1\0)\d")
+
+
+def runs_elastic_launcher(pid: int) -> bool:
+    """Returns whether a process, or one that it has started, has an argument like torchrun's --nnodes=1:2."""
+    from fs.fuse.exit_status import read_proc  # slow to import
+
+    children = map(int, read_proc(f"{pid}/task/{pid}/children").split())
+    return bool(_NODE_RANGE.search(read_proc(f"{pid}/cmdline"))) or any(
+        map(runs_elastic_launcher, children)
+    )
 
 
 class BoardRollCall:
@@ -22,18 +35,20 @@ class BoardRollCall:
         self._notes: set[str] = set()
         self._looked_s = self._noted_s = self._unanswered_s = 0.0
 
-    def have_vanished(self, members: set[str], silent: set[str], now_s: float) -> bool:
+    def have_vanished(
+        self, members: set[str], silent: set[str], now_s: float, *, is_elastic: bool = False
+    ) -> bool:
         """Takes the next step. *silent*: the *members* that this node does not hear over the network."""
         meeting, passed_s, self._looked_s = self._meeting, now_s - self._looked_s, now_s
         if silent:
             meeting.refresh()
         ended = meeting.at(Stage.ENDED) | meeting.at(Stage.LEFT)
-        if silent and ended and now_s - self._noted_s >= NOTE_S:
+        if silent and (ended or is_elastic) and now_s - self._noted_s >= NOTE_S:
             self._noted_s = now_s
             meeting.post(ALIVE, f"{meeting.node}+{now_s:.0f}")
         notes = {note for note in meeting.posted(ALIVE) if note.partition("+")[0] in silent}
-        is_last = meeting.node in ended and members - ended <= silent
-        if not (silent and is_last) or meeting.outage_s or notes - self._notes:
+        may_go_on = is_elastic or (meeting.node in ended and members - ended <= silent)
+        if not (silent and may_go_on) or meeting.outage_s or notes - self._notes:
             self._unanswered_s = 0.0
         else:
             self._unanswered_s += min(passed_s, LOOK_S)

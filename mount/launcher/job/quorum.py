@@ -28,7 +28,7 @@ from fs.errors import CkptfsError
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, StoreError, StoreRefused
 from mount.cli.output import say_error, say_warnings
 from mount.cli.status import agent_report
-from mount.launcher.job.board_roll_call import BoardRollCall
+from mount.launcher.job.board_roll_call import BoardRollCall, runs_elastic_launcher
 from mount.launcher.job.halt import halt
 from mount.launcher.job.job_mount import JobMount
 from mount.launcher.job.meeting import Meeting, Stage, listed
@@ -118,17 +118,19 @@ class QuorumWatch:
         return meeting.nodes - {meeting.node} - meeting.at(Stage.LEFT) - meeting.posted(DROPPED)
 
     def _has_gone_on_without_silent(self) -> bool:
-        """Returns whether a node that is only silent was dropped or replaced, or has vanished from an ended job."""
+        """Returns whether a node that is only silent was dropped or replaced, or has vanished."""
         meeting, peers, silent = self._meeting, self._peers, self._peers.paused
         if peers.outage_s > self._mount.settings.lease_s:
             silent = peers.members - peers.lost - {meeting.node}
         is_full = meeting.step.takes_latecomers and len(peers.members) >= meeting.step.most_nodes
         is_replaced = silent and is_full and meeting.posted("late") - meeting.nodes
-        return bool(
-            self._roll.have_vanished(peers.members, silent, time.monotonic())
-            or is_replaced
-            or peers.paused & meeting.posted(DROPPED)
+        is_elastic = meeting.step.elastic_nodes > meeting.step.nodes or (
+            bool(silent) and runs_elastic_launcher(os.getpid())
         )
+        have_vanished = self._roll.have_vanished(
+            peers.members, silent, time.monotonic(), is_elastic=is_elastic
+        )
+        return bool(have_vanished or is_replaced or peers.paused & meeting.posted(DROPPED))
 
     def _are_dead(self, nodes: set[str]) -> bool:
         return bool(nodes) and self._peers.dead(nodes, self._mount.patience.lease_s) == nodes

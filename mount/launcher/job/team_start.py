@@ -73,9 +73,8 @@ class TeamStart:
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
         self._meeting = meeting
         self._mount = mount
-        self._founder: dict[
-            str, str
-        ] = {}  # its address by its name, on the nodes that it has invited
+        # its address by its name, on the nodes that it has invited
+        self._founder: dict[str, str] = {}
         self._notice = WaitNotice(SLOW_MOUNT_S)
         self._deaths_s = time.monotonic() + DEATHS_S
 

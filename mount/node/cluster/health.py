@@ -54,7 +54,8 @@ class NodeHealth:
             others = ", ".join(sorted(membership.members.keys() - {self._settings.node})[:3])
             line = (
                 f"the job's etcd has not answered for {membership.outage_s:.0f} s, so calls wait: check whether "
-                f"this node or another one ({others or 'there is none'}) is stopped or cut off"
+                f"this node or another one ({others or 'there is none'}) is stopped or cut off; if a node is dead, "
+                "send the job SIGTERM, and this node stores its copies"
             )
             return [line]
         silent_s = membership.silent_s()

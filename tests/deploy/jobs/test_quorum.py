@@ -6,6 +6,7 @@ import contextlib
 import json
 import random
 import signal
+import subprocess
 import time
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ import greenlet
 import pytest
 
 from mount.config.settings import Settings
-from mount.launcher.job.board_roll_call import VANISHED_S, BoardRollCall
+from mount.launcher.job.board_roll_call import VANISHED_S, BoardRollCall, runs_elastic_launcher
 from mount.launcher.job.meeting import Meeting, Stage
 from mount.launcher.job.quorum import DROPPED, TieBreak
 from mount.launcher.job.step import JobStep
@@ -235,3 +236,28 @@ def test_successful_survivor_ends_without_a_signal(site, net):
     time.sleep(VANISHED_S)
     b.succeeds()
     assert is_stored(site, 2) and site.is_released()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "is_elastic"), [("=1:2", True), (" 1:16", True), ("=2:2", False), ("=2", False)]
+)
+def test_elastic_launcher_is_found_below_a_script(nodes, is_elastic):
+    script = "sh -c 'echo; read _' --nnodes$0; true"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["sh", "-c", script, nodes], **pipes) as shell:
+        shell.stdout.readline()
+        assert runs_elastic_launcher(shell.pid) == is_elastic
+
+
+@with_etcd
+@long
+def test_elastic_job_ends_its_save_after_a_power_loss(site, net):
+    launcher = f"""await cut; sh -c '{SAVE.format(3)}' --nnodes=1:2"""
+    a, b = site.start_step({"a": REPLICATED + "await never", "b": launcher})
+    a.until_printed("ready")
+    net.cut("a")
+    a.kill_all()
+    site.flag("cut")
+    time.sleep(VANISHED_S)
+    b.succeeds()
+    assert is_stored(site, 3)
