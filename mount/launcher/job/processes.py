@@ -107,7 +107,8 @@ def block_signals(spared: Collection[int] = ()) -> None:
 def _is_for_command(received: signal.struct_siginfo) -> bool:
     if received.si_code > 0:  # from the kernel; a terminal sends Ctrl-C to the command as well
         return received.si_signo in (signal.SIGHUP, signal.SIGCONT, signal.SIGALRM)
-    return received.si_pid != os.getpid()  # SIGPIPE, after a line of this process
+    # SIGPIPE may follow a line of this process; its own SIGTERM ends the command of a dropped node
+    return received.si_pid != os.getpid() or received.si_signo == signal.SIGTERM
 
 
 def _handled_by(pid: int, numbers: Collection[int]) -> set[int]:

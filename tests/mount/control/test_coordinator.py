@@ -19,8 +19,7 @@ def coordinator_of(leader, execute):
     metadata = SimpleNamespace(catch_up=trio.lowlevel.checkpoint)
     cluster = SimpleNamespace(
         node="a",
-        catalog=SimpleNamespace(is_offline=False),
-        names=SimpleNamespace(leader=leader, peers=None, metadata=metadata),
+        names=SimpleNamespace(leader=leader, peers=None, metadata=metadata, lacks_etcd=False),
     )
     return Coordinator(None, None, cluster, execute)
 
