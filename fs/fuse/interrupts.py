@@ -33,7 +33,7 @@ _AFTER_CHANGES = _CLOSES | {protocol.LOOKUP, protocol.READDIRPLUS, protocol.FSYN
 
 
 @dataclass(slots=True)
-class _Call:
+class _WaitingCall:
     """An unanswered request. *thread*: 0 in another PID namespace."""
 
     opcode: int
@@ -45,13 +45,13 @@ class _Call:
     signalled_s: float = math.inf
 
     @classmethod
-    def of(cls, request: memoryview) -> _Call:
+    def of(cls, request: memoryview) -> _WaitingCall:
         opcode = protocol.REQUEST_HEADER.unpack_from(request)[1]
         is_append = opcode == protocol.WRITE and protocol.appends(request)
         nodes, is_change = protocol.nodes_of(request), protocol.is_change(request)
         return cls(opcode, protocol.pid_of(request), nodes, is_change, is_append)
 
-    def must_follow(self, earlier: _Call) -> bool:
+    def must_follow(self, earlier: _WaitingCall) -> bool:
         if set(self.nodes).isdisjoint(earlier.nodes):
             return False
         if earlier.is_change:
@@ -78,15 +78,15 @@ class Interrupts:
     ) -> None:
         self._cancel, self._refuse, self._resume = cancel, refuse, resume
         self._is_job = is_job
-        self._waiting: dict[int, _Call] = {}
-        self.abandoned: dict[int, _Call] = {}
+        self._waiting: dict[int, _WaitingCall] = {}
+        self.abandoned: dict[int, _WaitingCall] = {}
         self.deferred: dict[int, tuple[bytes, bool]] = {}
         self._interrupted_s: dict[int, float] = {}  # by thread
 
     def begin(self, unique: int, request: memoryview) -> None:
         """Notes a request that may wait."""
         if not self.knows(unique):
-            self._waiting[unique] = _Call.of(request)
+            self._waiting[unique] = _WaitingCall.of(request)
 
     def knows(self, unique: int) -> bool:
         return unique in self._waiting or unique in self.abandoned
@@ -95,7 +95,7 @@ class Interrupts:
         """Returns whether a request must wait for an abandoned one, and keeps it if so."""
         if not self.abandoned:
             return False
-        call = _Call.of(request)
+        call = _WaitingCall.of(request)
         if any(call.must_follow(old) for number, old in self.abandoned.items() if number != unique):
             self.deferred[unique] = bytes(request), resent
         return unique in self.deferred
@@ -134,7 +134,7 @@ class Interrupts:
             for unique in self._waiting.keys() & due:
                 self._abandon(unique)
 
-    def _is_due(self, call: _Call, now_s: float) -> bool:
+    def _is_due(self, call: _WaitingCall, now_s: float) -> bool:
         call.seen_s = min(call.seen_s, now_s)
         if call.opcode == protocol.RELEASE:
             return False  # no process waits for it

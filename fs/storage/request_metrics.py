@@ -83,7 +83,7 @@ class Outage(NamedTuple):
 
 
 @dataclass(eq=False)
-class _Call:
+class _StoreCall:
     """A running call. *sent_bytes*: of its *body*, at the last look."""
 
     name: str
@@ -103,7 +103,7 @@ class MeteredStore:
         self.received_bytes = 0
         self.refusals = 0
         self._failing: Outage | None = None
-        self._running: set[_Call] = set()
+        self._running: set[_StoreCall] = set()
         self._silent_since_s: dict[str, float] = {}
 
     def failing(self) -> Outage | None:
@@ -131,7 +131,7 @@ class MeteredStore:
         with self._lock:
             if not any(other.name == name for other in self._running):
                 self._silent_since_s[name] = time.monotonic()
-            self._running.add(call := _Call(name, body if hasattr(body, "tell") else None))
+            self._running.add(call := _StoreCall(name, body if hasattr(body, "tell") else None))
         try:
             yield
         finally:

@@ -15,7 +15,7 @@ from mount.node.store_opens import StoreOpens
 def test_changes_go_on_while_the_store_hangs():
     attr = Attr(2, stat.S_IFREG, 1, 0, 0, 0, 5, 0, 0, 0, 0, 1)
     core, store, answers = Mock(), Mock(), threading.Event()
-    core.settings.read_timeout_s = 600
+    core.patience.read_timeout_s = 600
     core.open_files.is_open.return_value = False
     core.index.attr.return_value = attr
     core.objects.of.return_value = [StoredObject.of_version("f", attr)]

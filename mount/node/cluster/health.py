@@ -51,11 +51,9 @@ class NodeHealth:
         """Says for what the calls of a job wait."""
         membership = self._membership
         if self._names.lacks_etcd and not self._names.metadata.is_offline:
-            others = ", ".join(sorted(membership.members.keys() - {self._settings.node})[:3])
             line = (
                 f"the job's etcd has not answered for {membership.outage_s:.0f} s, so calls wait: check whether "
-                f"this node or another one ({others or 'there is none'}) is stopped or cut off; if a node is dead, "
-                "send the job SIGTERM, and this node stores its copies"
+                "a node is stopped or cut off; if one is dead, send the job SIGTERM, and this node stores its copies"
             )
             return [line]
         silent_s = membership.silent_s()

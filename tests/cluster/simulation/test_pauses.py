@@ -10,6 +10,7 @@ from mount.launcher.job.problems import ProblemNews
 from mount.node.cluster import job_failures, names
 from tests.cluster.simulation import pauses
 from tests.cluster.simulation.test_flock import File, start_locks
+from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS, STORE
 from tests.support.virtual.writer import Process
@@ -18,7 +19,9 @@ DATA = bytes(range(256)) * 1000
 SOON_S = 3 * LEASE_S
 
 
-@pytest.mark.parametrize("part", ["store", "etcd", "worker", "link to peers", "node"])
+@pytest.mark.parametrize(
+    "part", mostly_long(["store", "etcd", "worker", "link to peers", "node"], "etcd", "node")
+)
 def test_a_paused_job_equals_its_control(part):
     pauses.check(pauses.script_of(len(part), 130, part))
 

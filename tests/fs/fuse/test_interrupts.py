@@ -81,6 +81,11 @@ class Job:
         finally:
             os.kill(pid, signal.SIGCONT)
 
+    def until_calls_wait(self):
+        self._task.until_printed("so calls wait")
+        for _ in range(50):  # each answer takes the worker a turn of its event loop
+            os.statvfs(self.path)
+
     def finish(self):
         self._site.flag("end")
         self._task.succeeds()
@@ -109,6 +114,8 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
         begin(succeeding, "os._exit(0)")
         for (name, _), program in programs.items():
             begin(program, CALLS[name])
+        # A signal that comes before a call waits is taken at once, and so ends no later wait.
+        job.until_calls_wait()
         for (_, number), program in programs.items():
             for sent in (*HANDLED, number):
                 program.send_signal(sent)
