@@ -6,25 +6,31 @@ them, but may wait in a save. A node behind a broken link still writes notes to 
 
 from __future__ import annotations
 
+import contextlib
 import re
+from pathlib import Path
 
 from mount.launcher.job.meeting import Meeting, Stage
 
 ALIVE = "alive"
 VANISHED_S = 90.0  # NFS can show a new note a minute late
-NOTE_S = 15.0
+ELASTIC_VANISHED_S = 30.0  # torchrun itself gives up such a node sooner
+NOTE_S = 10.0
 LOOK_S = 5.0  # a longer time between two looks is a pause of the store, or of this node
-_NODE_RANGE = re.compile(rb"--nnodes[=\0](\d+):(?!\1\0)\d")
+_NODE_RANGE = re.compile(rb"(?:--nnodes|PET_NNODES)[=\0](\d+):(?!\1\0)\d")
 
 
 def runs_elastic_launcher(pid: int) -> bool:
-    """Returns whether a process, or one that it has started, has an argument like torchrun's --nnodes=1:2."""
+    """Returns whether a process, or one that it has started, has torchrun's --nnodes=1:2 or its variable."""
     from fs.fuse.exit_status import read_proc  # slow to import
 
+    words = b""
+    with contextlib.suppress(OSError):
+        words = b"".join(
+            Path(f"/proc/{pid}/{name}").read_bytes() for name in ("cmdline", "environ")
+        )
     children = map(int, read_proc(f"{pid}/task/{pid}/children").split())
-    return bool(_NODE_RANGE.search(read_proc(f"{pid}/cmdline"))) or any(
-        map(runs_elastic_launcher, children)
-    )
+    return bool(_NODE_RANGE.search(words)) or any(map(runs_elastic_launcher, children))
 
 
 class BoardRollCall:
@@ -53,4 +59,4 @@ class BoardRollCall:
         else:
             self._unanswered_s += min(passed_s, LOOK_S)
         self._notes = notes
-        return self._unanswered_s > VANISHED_S
+        return self._unanswered_s > (ELASTIC_VANISHED_S if is_elastic else VANISHED_S)

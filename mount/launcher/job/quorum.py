@@ -124,9 +124,7 @@ class QuorumWatch:
             silent = peers.members - peers.lost - {meeting.node}
         is_full = meeting.step.takes_latecomers and len(peers.members) >= meeting.step.most_nodes
         is_replaced = silent and is_full and meeting.posted("late") - meeting.nodes
-        is_elastic = meeting.step.elastic_nodes > meeting.step.nodes or (
-            bool(silent) and runs_elastic_launcher(os.getpid())
-        )
+        is_elastic = bool(silent) and runs_elastic_launcher(os.getpid())
         have_vanished = self._roll.have_vanished(
             peers.members, silent, time.monotonic(), is_elastic=is_elastic
         )

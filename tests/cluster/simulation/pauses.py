@@ -24,6 +24,7 @@ import trio
 from fs.errors import CkptfsError
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
+from mount.launcher.job.upload_wait import awaits_store
 from tests.cluster.simulation.test_flock import File, start_locks
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import ETCD, LINKS, PEERS, STORE, RemoteStore
@@ -200,11 +201,13 @@ async def hold_up(cluster, pause: Pause):
 
 
 async def upload_rest(node):
-    """Like `ckptfs run`, believes the first answer that nothing is left."""
+    """Ends by the rule of mount.launcher.job.ending."""
     while True:
         with contextlib.suppress(CkptfsError):
-            await node.ask("drain", timeout_s=2.0, confirm=True)
-            if not (await node.ask("unsaved")).unsaved:
+            answer = await node.ask("drain", timeout_s=2.0, confirm=True)
+            left = (await node.ask("unsaved")).unsaved
+            uploads = (await node.ask("status")).status["durable"]
+            if not (left or (answer.timed_out and awaits_store(uploads))):
                 return
         await trio.sleep(2)
 

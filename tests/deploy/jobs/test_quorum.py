@@ -247,6 +247,11 @@ def test_elastic_launcher_is_found_below_a_script(nodes, is_elastic):
     with subprocess.Popen(["sh", "-c", script, nodes], **pipes) as shell:
         shell.stdout.readline()
         assert runs_elastic_launcher(shell.pid) == is_elastic
+    with subprocess.Popen(
+        ["/bin/sh", "-c", "echo; read _"], env={"PET_NNODES": nodes[1:]}, **pipes
+    ) as shell:
+        shell.stdout.readline()
+        assert runs_elastic_launcher(shell.pid) == is_elastic
 
 
 @with_etcd
@@ -258,6 +263,5 @@ def test_elastic_job_ends_its_save_after_a_power_loss(site, net):
     net.cut("a")
     a.kill_all()
     site.flag("cut")
-    time.sleep(VANISHED_S)
     b.succeeds()
     assert is_stored(site, 3)
