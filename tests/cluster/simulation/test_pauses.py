@@ -23,7 +23,9 @@ SOON_S = 3 * LEASE_S
     "part", mostly_long(["store", "etcd", "worker", "link to peers", "node"], "etcd", "node")
 )
 def test_a_paused_job_equals_its_control(part):
-    pauses.check(pauses.script_of(len(part), 130, part))
+    script = pauses.script_of(len(part), 130, part)
+    in_second_step = script.pause._replace(phase=6, offset_s=0.02)
+    pauses.check(script._replace(pause=in_second_step))
 
 
 @pytest.mark.long

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import time
 
 import pytest
 
@@ -105,6 +106,7 @@ def test_job_on_the_node_of_a_suspended_one_runs_beside_it(site, nodes):
     first = srun(site, 1, nodes, on_first_node("echo ready; await end; save 1"))
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
+    time.sleep(2)  # the kernel forgets the attributes of its mount
     owner_id = owner_of(site)["id"]
     assert "on-bare" in srun(site, 2, "a", "echo 1 > scores.json")[0].succeeds()
     assert (owner_of(site)["id"], site.is_released()) == (owner_id, False)

@@ -12,6 +12,7 @@ from mount.launcher.job import meeting
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.deploy.jobs.test_failed_node import is_stored
+from tests.deploy.jobs.test_last_upload import slow
 from tests.deploy.jobs.test_launchers import board_of, step_of
 from tests.deploy.jobs.test_paused_owner import owner_of, pause, resume, take_for_silent
 from tests.deploy.jobs.test_paused_start import clock
@@ -19,7 +20,7 @@ from tests.deploy.jobs.test_quorum import REPLICATED, net
 from tests.support import harness
 from tests.support.waiting import wait_until
 
-__all__ = ["clock", "net"]
+__all__ = ["clock", "net", "slow"]
 pytestmark = pytest.mark.long
 
 
@@ -105,3 +106,14 @@ def test_save_after_a_power_loss_ends_without_a_signal(site, net):
 def test_node_that_fails_before_the_meeting_ends_the_others(tmp_path, clock):
     with pytest.raises(CkptfsError):
         meeting.gather(step_of(0, 2), [board_of(tmp_path)])
+
+
+@pytest.mark.mount
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="no thread may run before unshare(2)")
+def test_start_on_a_hanging_store_says_so(site, slow):
+    with slow.paused():
+        task = site.start("true")
+        time.sleep(75)
+        output = task.whole_output
+    task.wait()
+    assert "waiting for" in output
