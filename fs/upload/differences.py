@@ -27,6 +27,7 @@ from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
+from fs.metadata.usage import Usage, usage_of
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -53,6 +54,7 @@ class Version(NamedTuple):
     attr: Attr
     names: tuple[str, ...] = ()
     text: bytes | None = None
+    usage: Usage = Usage.NONE
 
     @classmethod
     def of_object(cls, found: StoredObject) -> Version:
@@ -94,6 +96,18 @@ class Difference(NamedTuple):
         return self.new is not None and (
             self.old is None or not self.old.has_contents_of(self.new.attr)
         )
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether it has new contents of a file that a program has synced."""
+        return self.new is not None and Usage.SYNCED in self.new.usage and self.has_new_contents
+
+    @property
+    def is_output(self) -> bool:
+        """Whether it has new contents of a log, or of another file that goes on beside the saves."""
+        if self.new is None or not stat.S_ISREG(self.new.attr.mode) or not self.has_new_contents:
+            return False
+        return Usage.OUTPUT in self.new.usage or is_log(self.key)
 
     @property
     def old_names(self) -> tuple[str, ...]:
@@ -453,7 +467,7 @@ class Differences:
             else:
                 names = self._pointers.names_of(key, attr) or self._moved_names(key, attr)
             target = self._index.target(attr.ino) if stat.S_ISLNK(attr.mode) else None
-            new = Version(attr, names, target)
+            new = Version(attr, names, target, usage_of(self._index, attr.ino))
         if before is None or (before.old, before.new, before.forced) != (old, new, forced):
             self._remove(key)
             _, group = self._grouping.place(key)

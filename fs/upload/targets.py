@@ -281,7 +281,7 @@ class StoreTargets:
         new = None if found is None else found.new
         if found is not None and new and self._is_version(new.attr.ino, new.attr.version, file):
             changes[file.key] = found._replace(
-                forced=True, new=Version(new.attr, new.names or names, new.text or file.text)
+                forced=True, new=new._replace(names=new.names or names, text=new.text or file.text)
             )
         elif not self._is_done(file):
             _, group = self._schedule.place(file.key)

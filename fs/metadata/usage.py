@@ -1,0 +1,34 @@
+"""How programs have used a file. The node that sees it records it in the inode.
+
+Records in etcd cannot get new fields while earlier releases read them. So the flags are an extended attribute, which
+listxattr(2) does not show.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+
+from fs.metadata.database import Index
+
+USAGE_XATTR = b"trusted.ckptfs.usage"
+
+
+class Usage(enum.IntFlag):
+    """The numbers are stored."""
+
+    NONE = 0
+    SYNCED = 1  # by fsync(2), or in a way that passthrough hides
+    OUTPUT = 2  # its writers go on between its versions, and it is not half of a save
+
+
+def usage_of(index: Index, ino: int) -> Usage:
+    return _decode(index.xattr(ino, USAGE_XATTR))
+
+
+def usage_in(xattrs: Mapping[bytes, bytes]) -> Usage:
+    return _decode(xattrs.get(USAGE_XATTR))
+
+
+def _decode(value: bytes | None) -> Usage:
+    return Usage(value[0]) if value else Usage.NONE
