@@ -50,6 +50,7 @@ from tests.support.virtual import processes
 from tests.support.virtual.clock import MAX_SLACK_S, VirtualClock
 from tests.support.virtual.network import (
     ClientEnd,
+    CoveredStore,
     Listener,
     Network,
     RemoteStore,
@@ -80,6 +81,7 @@ class Cluster:
         self.on_store_request: Callable[[], None] = lambda: None
         self.has_spare_cores = True
         self.is_job = False  # whether `ckptfs run` makes the next mounts
+        self.covers_store = False  # as under `ckptfs run --over`
         self.jobs_outlive_mounts = False
         self.nodes: list[Node] = []
         self.errors: list[str] = []
@@ -215,9 +217,9 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
         ),
         # storage
         "mount.node.opening.Arena": functools.partial(_Arena, clock),
-        "mount.node.opening.open_moved_store": lambda *args: RemoteStore(
-            cluster.store, lambda: cluster.on_store_request()
-        ),
+        "mount.node.opening.open_moved_store": lambda *args: (
+            CoveredStore if cluster.covers_store else RemoteStore
+        )(cluster.store, lambda: cluster.on_store_request()),
     }
     logger, handler, virtual_time = logging.getLogger("ckptfs"), logging.Handler(), _Time(clock)
     handler.emit = cluster.on_log

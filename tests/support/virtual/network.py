@@ -432,7 +432,7 @@ class RemoteStore:
                 raise StoreError(f"{self.describe()}: timed out")
 
         def request(*args: Any, **options: Any) -> Any:
-            body = {"put": 1, "put_part": 3, "read_into": 2}.get(name)
+            body = {"put": 1, "append": 1, "put_part": 3, "read_into": 2}.get(name)
             block_on(travel, 0 if body is None else len(args[body]))
             try:
                 return method(*args, **options)
@@ -441,3 +441,9 @@ class RemoteStore:
                 block_on(travel, 0)
 
         return request
+
+
+class CoveredStore(RemoteStore):
+    """The directory below a job's mount. The arena always has room, so it gets no overflow."""
+
+    is_covered = property(lambda store: True, lambda store, value: None)

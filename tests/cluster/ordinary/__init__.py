@@ -1,0 +1,1 @@
+"""Generated ordinary programs lose a node, and must find the bytes that they had synced."""
