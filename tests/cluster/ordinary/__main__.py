@@ -31,6 +31,7 @@ def main():
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.freeze()
+    gc.set_threshold(50_000)
     given = {key: one for key in Circumstances._fields if (one := vars(options)[key]) is not None}
     seeds, is_traced = range(options.first, options.end or options.first + 1), options.end is None
     failed, counts = 0, Counter()

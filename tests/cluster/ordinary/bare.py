@@ -21,7 +21,7 @@ class _CachedFile:
 
 
 def after_calls(calls, surviving=lambda dirty: dirty, floor=0):
-    """Returns the bytes by path. *surviving* chooses among a file's dirty ranges. None of the first *floor* calls is."""
+    """Returns the bytes by path. *surviving* chooses among a file's dirty ranges. The first *floor* calls are old."""
     names, opened = {}, {}
     for number, call in enumerate(calls, 1):
         if call.kind in ("open", "commit"):

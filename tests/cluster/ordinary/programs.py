@@ -66,8 +66,8 @@ class Program:
         chosen += rng.choice(([self._progress], [self._saves], [self._progress, self._saves], []))
         processes = rng.choice((1, PROCESSES))
         outputs = [(kind(), rng.randrange(processes)) for kind in chosen]
-        pauses_s = rng.choice(((0.02, 0.3), (1, 2), (0.1, 3, 12), (8, 20), (0.5, 20, 70)))
-        for number in range(rng.randint(3, 7)):
+        pauses_s = rng.choice(((0.02, 0.3), (1, 2), (0.1, 3, 12), (0.5, 8, 20), (0.5, 2, 6, 70)))
+        for number in range(rng.choice((2, 3, 3, 4, 4, 6))):
             for position, (output, self._process) in enumerate(outputs):
                 self._is_kept = only is None or position in only
                 if not number or rng.random() < 0.85:

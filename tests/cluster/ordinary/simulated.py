@@ -22,7 +22,7 @@ from tests.support.virtual.writer import Process
 FLOOR_S = 100.0  # and the time of the transfers
 FLOOR_REQUESTS = 150
 PEERS_FASTER = 10  # than the store
-RECOVERY_S, HANG_S = 20, 3000
+BUSY_S, RECOVERY_S, HANG_S = 2, 20, 3000
 
 
 class Circumstances(NamedTuple):
@@ -40,12 +40,14 @@ class Circumstances(NamedTuple):
     def of(cls, seed, **given):
         choice = random.Random(f"circumstances {seed}").choice
         chosen = cls(
-            *choice((("all", 1), ("all", 1), ("all", 1), ("all", 3), ("one", 3))),
+            *choice(
+                [("all", 1)] * 8 + [("all", 3), ("one", 3)]
+            ),  # a cluster costs four times as much
             choice(("job", "job", "service")),
             choice(("directory", "directory", "s3")),
             choice(("plain", "plain", "passthrough")),
             choice((0, 1, 15)),
-            choice((0, 0, 0.02, 0.1)),
+            choice((0, 0, 0, 0.1)),
         )._replace(**given)
         return chosen._replace(nodes=3) if chosen.lose == "one" else chosen
 
@@ -72,7 +74,8 @@ class _ProgramPlay:
         self._cluster, self._program, self._site, self._top = cluster, program, site, top
         self._total_bytes = sum(len(call.data) for call in program.calls) + 1
         self._is_slow = False
-        cluster.network.transfer = self._transfer
+        self._called_s = -math.inf
+        cluster.network.transfer, cluster.network.travel = self._transfer, self._travel
         cluster.is_job = site.mount == "job"
         if site.store == "directory":
             cluster.store = DirectoryStore(str(top))
@@ -83,6 +86,13 @@ class _ProgramPlay:
                 (top / path).write_bytes(data)
             else:
                 cluster.store.put(path, data, {})
+
+    async def _travel(self):
+        """Takes no time long after a call. Then the polls of all nodes share their steps of the clock."""
+        if trio.current_time() < self._called_s + BUSY_S:
+            await network.Network.travel(self._cluster.network)
+        else:
+            await trio.lowlevel.checkpoint()
 
     async def _transfer(self, link, size):
         cluster, site = self._cluster, self._site
@@ -108,12 +118,13 @@ class _ProgramPlay:
         self._is_slow, ended_s = True, [-math.inf] * program.earlier
         for number, call in list(enumerate(program.calls, 1))[program.earlier :]:
             await cluster.sleep(call.pause_s)
+            self._called_s = trio.current_time()
             cluster.trace(f"#{number} on {processes[call.process].node.name}: {call}")
             with trio.fail_after(HANG_S):
                 await self._make(call, processes[call.process], files[call.process])
             ended_s.append(trio.current_time())
-        await cluster.sleep(program.last_pause_s)
         floor_s = FLOOR_S + 4 * site.upload_s + 2 * FLOOR_REQUESTS * site.delay_s
+        await cluster.sleep(min(program.last_pause_s, floor_s + 1))
         floor = bisect.bisect(ended_s, trio.current_time() - floor_s)
 
         writer = processes[random.Random(program.seed).choice(program.calls).process]
