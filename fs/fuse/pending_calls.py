@@ -29,6 +29,12 @@ class PendingCalls:
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
         self._looked_up: OrderedDict[int, set[int]] = OrderedDict()  # by thread
+        self.read_by_writers: OrderedDict[int, None] = OrderedDict()  # the latest inodes
+
+    def note_read_by_writer(self, ino: int) -> None:
+        self.read_by_writers[ino] = None
+        if len(self.read_by_writers) > MAX_THREADS:
+            self.read_by_writers.popitem(last=False)
 
     def creates(self, number: int, name: bytes) -> bool:
         """Returns whether the request with this number belongs to a system call that creates *name*."""

@@ -30,6 +30,7 @@ from fs.metadata.bucket_entries import (
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, ObjectStore, as_directory
 from fs.storage.directory.tree import last_name, parent_of
+from fs.storage.directory.updated_files import updates_of
 from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
@@ -213,6 +214,8 @@ class Arrivals:
         publisher = self._publisher
         if publisher.schedule.book.restoring or not self._transfer.may_commit():
             return False
+        if (updates := updates_of(self._transfer.store)) and updates.fork_of(key):
+            return False  # the store may not have its fork yet
         for prefix in prefixes_above(parent_of(key)):
             above = publisher.differences.at(prefix)
             if above is not None and above.old is not None and above.has_new_contents:

@@ -11,7 +11,9 @@ from collections.abc import Callable, Collection
 import msgspec
 
 from fs.metadata.database import Index
+from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import paths_above
+from fs.storage.directory.updated_files import SUFFIXES
 
 NOTE = "collisions"
 MAX_KEPT, MAX_SHOWN = 50, 5
@@ -29,6 +31,10 @@ SPLIT = (
     "incomplete; check it, and start each rank with `ckptfs run`"
 )
 LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
+# These two fail a job.
+FORKED = "lacks changes of this job, because another program updates it too"
+INTERLEAVED = "may lack commits, because another program has updated it at the same time"
+SHARING_REMEDY = "the mount's locks do not hold for other jobs, so keep a shared file outside the directory of --over"
 
 
 class Collision(msgspec.Struct):
@@ -39,9 +45,17 @@ class Collision(msgspec.Struct):
     kept: str = ""
     at_s: float = msgspec.field(default_factory=time.time)
 
+    @property
+    def fails_job(self) -> bool:
+        return self.outcome in (FORKED, INTERLEAVED)
+
     def text(self, *, with_names: bool = True) -> str:
         if not with_names:
             return f"conflict: a file {self.outcome}"
+        if self.fails_job:
+            whose = "this job's" if self.outcome == FORKED else "the other"
+            kept = f"; {whose} version is {self.kept}" if self.kept else ""
+            return f"conflict: {self.key} {self.outcome}{kept}; {SHARING_REMEDY}"
         remedy = f" as {self.kept}; compare the two" if self.kept else ""
         return f"conflict: {self.key} {self.outcome}{remedy}"
 
@@ -52,9 +66,21 @@ def _recorded(index: Index) -> list[Collision]:
 
 def record_collisions(index: Index, collisions: Collection[Collision]) -> None:
     """Adds collisions, in the caller's transaction."""
-    latest = {one.key: one for one in (*_recorded(index), *collisions)}
-    kept = sorted(latest.values(), key=lambda one: one.at_s)[-MAX_KEPT:]
+    recorded, objects = _recorded(index), ObjectTable(index)
+    for new in collisions:
+        if new.outcome == FORKED and all(new.kept != old.kept for old in recorded):
+            # the fork also needs the parts that have no pending change
+            for key in (new.key + suffix for suffix in SUFFIXES):
+                if objects.get(key) and not objects.is_unsure(key):
+                    objects.mark_unsure(key, None)
+    latest = {(one.key, one.fails_job): one for one in (*recorded, *collisions)}
+    kept = sorted(latest.values(), key=lambda one: (one.fails_job, one.at_s))[-MAX_KEPT:]
     index.set_note(NOTE, msgspec.json.encode(kept))
+
+
+def lost_updates(index: Index) -> list[Collision]:
+    """Returns the collisions after which a file lacks commits."""
+    return [one for one in _recorded(index) if one.fails_job]
 
 
 def collision_warnings(index: Index, may_see: Callable[[str], bool], run: str = "") -> list[str]:

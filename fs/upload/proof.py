@@ -7,6 +7,7 @@ Invariants:
 - A new symlink replaces any symlink. Otherwise `latest` would keep naming a checkpoint that the job deletes.
 - In a directory that the mount covers, new contents replace any file, as without ckptfs. A file that is not ours to
   replace is kept beside them.
+- But a database that another program has changed keeps its name (fs.upload.lost_updates).
 - If two jobs share the store (fs.storage.ownership), the later save of a name has it, as without ckptfs. The earlier
   one is kept beside it, unless the later job knew it.
 - A version never replaces the object that has replaced it.
@@ -37,10 +38,14 @@ from fs.storage.base import (
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import is_plain
 from fs.storage.directory.outside_changes import NAME_BYTES
+from fs.storage.directory.shared_logs import is_mixed
 from fs.storage.directory.tree import last_name, parent_of
+from fs.storage.directory.updated_files import LOCK, updates_of
 from fs.storage.object_metadata import is_symlink, key_part, parse_metadata
 from fs.storage.ownership import is_shared
 from fs.upload.collisions import (
+    FORKED,
+    INTERLEAVED,
     NOT_DELETED,
     OF_COLLEAGUE,
     OF_TWO_JOBS,
@@ -48,6 +53,7 @@ from fs.upload.collisions import (
     PROTECTED,
     Collision,
 )
+from fs.upload.lost_updates import UpdateCheck, recorded_parts
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -92,6 +98,7 @@ class GuardedChange:
         self.collisions: list[Collision] = []
         self._key = key
         self._old = old
+        self._parts = recorded_parts(objects, key)
         self._saved_ns = 0 if wanted is None else wanted.mtime_ns
         self._later: ObjectInfo | None = None  # the copy of another job's later save
         self._expect: str | None = ABSENT if old is None else old.etag
@@ -150,8 +157,30 @@ class GuardedChange:
 
         The object of another program stays: a deletion counts as done, and any other change raises StoreRefused.
         """
-        url, directory = store.url(self._key), as_directory(store)
         self.attempts += 1
+        updates, key = updates_of(store), self._key
+        file = updates.find(key) if updates else None
+        if updates is None or file is None or key == file.key + LOCK:
+            return self._send(store, request)
+        is_commit = self._is_saved or (self._deletes and key != file.key)
+        if not (is_commit and updates.counts(file, self._old.mtime_ns if self._old else 0)):
+            return self._send(store, request)
+        check = UpdateCheck(store, updates, file, self._parts)
+        if self._old and self._is_in_place and check.is_unchanged(*self._known[-1]):
+            return self._old.etag  # if the file has changed, this ETag makes the mount follow
+        with check.alone_or_forked():
+            is_empty = key == file.key and not self._known[-1].record.size  # it may be a lock
+            if (fork := updates.fork_of(file.key)) and not is_empty:
+                self.collisions.append(Collision(file.key, FORKED, fork))
+            etag = self._send(store, request)
+        # a program without locks was faster, or a second mount
+        kept = [one.kept for one in self.collisions if one.outcome in (OVERWRITTEN, OF_TWO_JOBS)]
+        if not (fork or is_empty) and (kept or is_mixed(etag)):
+            self._report(INTERLEAVED, kept[-1] if kept else "")
+        return etag
+
+    def _send(self, store: ObjectStore, request: Callable[[str | None], str]) -> str:
+        url, directory = store.url(self._key), as_directory(store)
         # a user's mount shows all files as that user's, so the kernel has allowed the change
         if directory and self._is_in_place and directory.is_protected(self._key):
             self._report(OF_COLLEAGUE, directory.keep_beside(self._key))

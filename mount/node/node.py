@@ -114,10 +114,12 @@ class Node:
         if uploads is None or arrivals is None or directory is None:
             return None, None
         parts = directory, uploads.transfer, arrivals, uploads.object_check.check
-        if not directory.is_covered:
+        if not directory.is_covered or self._store_opens is None:
             return StoreWatch(*parts), None
         book = uploads.schedule.book
-        looks = StoreLooks(self.core, directory, self.coordinator, arrivals, book)
+        looks = StoreLooks(
+            self.core, directory, self.coordinator, arrivals, book, self._store_opens
+        )
         return CoveredWatch(*parts, book), looks
 
     def _build_store_opens(self) -> StoreOpens | None:

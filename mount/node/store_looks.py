@@ -25,6 +25,7 @@ from fs.upload.store_watch import INTERVAL_S, WATCHED
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
 from mount.node.job import outcome_of
+from mount.node.store_opens import StoreOpens
 from mount.node.store_waits import StoreWaits
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import CompareRequest
@@ -47,7 +48,11 @@ class StoreLooks:
         coordinator: Coordinator,
         arrivals: Arrivals,
         book: SeriesBook,
+        opens: StoreOpens,
     ) -> None:
+        self.updates = opens.updates
+        self.before_open = opens.before_any_open
+        self.shared_databases = opens.shared_databases
         self._core = core
         self._coordinator = coordinator
         self._arrivals = arrivals

@@ -19,6 +19,7 @@ import mmap
 import os
 import resource
 import stat
+import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -31,14 +32,16 @@ from fs.checkpoints.names import is_log
 from fs.errors import CkptfsError, FsError
 from fs.metadata.following_catalog import FollowingCatalog
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ObjectMissing, OpenFile, PlainDirectory, StoreError
+from fs.storage.base import ObjectInfo, ObjectMissing, OpenFile, PlainDirectory, StoreError
 from fs.storage.directory.attributes import has_grown, is_plain
+from fs.storage.directory.updated_files import RECENT_S, updates_of
 from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import Attr
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
 from mount.node.split_saves import SplitSaves
+from mount.node.store_updates import StoreUpdates
 from mount.node.store_waits import StoreWaits
 from mount.protocol.errors import CommandError
 from mount.protocol.permissions import MOUNT_OWNER
@@ -88,6 +91,7 @@ class StoreOpens:
         cluster: ClusterMember | None,
         following: FollowingCatalog | None,
     ) -> None:
+        self.updates = StoreUpdates(core, coordinator)
         self._core = core
         self._store = store
         self._fetcher = fetcher
@@ -260,7 +264,23 @@ class StoreOpens:
 
     # changes
 
-    async def before_change(self, attr: Attr) -> None:
+    async def shared_databases(self) -> list[ObjectInfo]:
+        """Returns the job's latest databases whose last writer in the store is another program."""
+        infos = []
+        with trio.move_on_after(COMPARE_S):
+            for key in list(self.updates.databases):
+                with contextlib.suppress(StoreError, OSError):
+                    infos.append((await self._call(self._store.open_object, key)).info)
+        return [info for info in infos if is_plain(info.etag) and info.size]
+
+    async def before_any_open(self, ino: int, flags: int) -> None:
+        """Like `before_change`, for a file that the job reads in order to update it."""
+        self.updates.before_open(ino, flags)
+        is_read = flags & os.O_ACCMODE == os.O_RDONLY
+        if is_read and self.updates.is_updated(ino) and (attr := self._core.index.attr(ino)):
+            await self.before_change(attr, is_read=True)
+
+    async def before_change(self, attr: Attr, *, is_read: bool = False) -> None:
         """Follows a user's edit before the job builds on a file. Raises FsError ESTALE if there was one.
 
         Later the mount cannot follow, because the file has a pending change.
@@ -276,7 +296,7 @@ class StoreOpens:
         if not keys or any(key in self._refused_s for key in keys):
             return  # the kernel repeats a call only once
         differs, done = trio.Event(), trio.Event()
-        self._nursery.start_soon(self._compare, attr, keys, differs, done)
+        self._nursery.start_soon(self._compare, attr, keys, differs, done, is_read)
         await self._waits.wait(done, lambda: self._has_changed(attr), COMPARE_S)
         if not (done.is_set() or self._has_changed(attr)):
             self._overdue.add(done)
@@ -291,7 +311,7 @@ class StoreOpens:
             self._nursery.start_soon(self._split_saves.check, moved.ino, key + "/")
 
     async def _compare(
-        self, attr: Attr, keys: list[str], differs: trio.Event, done: trio.Event
+        self, attr: Attr, keys: list[str], differs: trio.Event, done: trio.Event, is_read: bool
     ) -> None:
         objects = self._core.objects
         try:
@@ -303,6 +323,8 @@ class StoreOpens:
             for row in rows:
                 if await self._call(self._is_recorded, row):
                     return
+            if not is_read and await self._builds_on_old_bytes(keys):
+                return  # so its upload finds the conflict
             if not (self._has_changed(attr) or self._core.open_files.is_open(attr.ino)):
                 differs.set()
                 await self._follow(attr, [row.key for row in rows])
@@ -311,6 +333,13 @@ class StoreOpens:
         finally:
             self._overdue.discard(done)
             done.set()
+
+    async def _builds_on_old_bytes(self, keys: list[str]) -> bool:
+        """Returns whether the job has just read a file that another job may have changed."""
+        updates = updates_of(self._store)
+        if updates is None or not any(map(self.updates.was_just_read, keys)):
+            return False
+        return await self._call(updates.has_other_job, time.time() - RECENT_S)
 
     def _is_recorded(self, row: StoredObject) -> bool:
         """Returns whether the store still has an object. Blocks."""

@@ -97,9 +97,10 @@ class JobEndRequest(Request[answers.DrainAnswer], tag="job_end"):
 
     hurry: rules delay no upload until this node has left. list_unreplicated: its closed files that lack replicas.
     give_up_silent: the job no longer waits for the nodes that are silent now, for example because it has failed.
+    list_conflicts: the databases that lack commits after this node's uploads ("conflict"), or are only "shared".
     """
 
-    task: Literal["hurry", "list_unreplicated", "give_up_silent"]
+    task: Literal["hurry", "list_conflicts", "list_unreplicated", "give_up_silent"]
 
 
 class PersistRequest(PathRequest[answers.PersistAnswer], tag="persist"):
@@ -238,10 +239,17 @@ class ImportRequest(Request[answers.ImportAnswer], tag="import"):
 
 
 class CompareRequest(Request[answers.Answer], tag="compare"):
-    """Asks the publisher to compare paths with a covered directory: soon, or at once if a process waits."""
+    """Asks the publisher to compare paths with a covered directory: soon, or at once if a process waits.
+
+    *updated*: a key to compare before each of its uploads. The last two fields describe it, as in
+    fs.storage.directory.updated_files.
+    """
 
     keys: list[str]
     is_awaited: bool = False
+    updated: str = ""
+    is_certain: bool = False
+    base: tuple[int, int] | None = None
 
 
 class FollowRequest(Request[answers.Answer], tag="follow"):

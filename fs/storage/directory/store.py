@@ -58,6 +58,7 @@ from fs.storage.directory.permissions import copy_acls
 from fs.storage.directory.shared_logs import SharedLogs, is_mixed
 from fs.storage.directory.shared_syncs import SharedSyncs
 from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
+from fs.storage.directory.updated_files import UpdatedFiles
 from fs.storage.object_metadata import foreign_metadata, is_symlink, parse_metadata
 
 
@@ -81,6 +82,7 @@ class DirectoryStore:
         self._shared_logs = SharedLogs(attributes)
         self._syncs = SharedSyncs()
         self._listing = DirectoryListing(tree, attributes)
+        self.updates = UpdatedFiles(tree)
         self.limits = Limits(
             min_part_bytes=1,
             max_parts=10_000,

@@ -62,6 +62,7 @@ class Tree:
 
     def __init__(self, root: bytes) -> None:
         self.root = root
+        self.forks: dict[str, bytes] = {}  # keys under other names; see updated_files
         self._root_ino: int | None = None
 
     def check_key(self, key: str) -> None:
@@ -117,7 +118,7 @@ class Tree:
     def entry(self, key: str, make: Make | None = None) -> Iterator[bytes]:
         """Like `directory`, for the path of a key. Its last name may be a symlink."""
         with self.directory(parent_of(key), make) as parent:
-            yield parent + last_name(key)
+            yield parent + (self.forks.get(key) or last_name(key))
 
     def hidden(self, folder: str) -> contextlib.AbstractContextManager[bytes]:
         """Like `directory`, for a directory in the hidden folder, which is created."""

@@ -7,14 +7,28 @@ from __future__ import annotations
 
 import trio
 
+from fs.upload.collisions import SHARING_REMEDY, lost_updates
 from mount.control.handlers.drain import upload_until
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.unreplicated import find_unreplicated, first_reports
-from mount.protocol.answers import DrainAnswer
+from mount.protocol.answers import DrainAnswer, UnsavedReport
 from mount.protocol.requests import JobEndRequest
 
 HURRY_S = 2.0  # without a cluster, a request ends the delays of rules for this long
+
+
+async def _conflicts(node: Node) -> list[UnsavedReport]:
+    reports = [
+        UnsavedReport(one.key, 0, int(one.at_s * 1e9), "conflict", one.text())
+        for one in lost_updates(node.core.index)
+    ]
+    for info in await node.store_looks.shared_databases() if node.store_looks else ():
+        text = (
+            f"another program updates {info.key} too, which can make calls fail; {SHARING_REMEDY}"
+        )
+        reports.append(UnsavedReport(info.key, 0, info.modified_ns, "shared", text))
+    return reports
 
 
 async def do_job_end(node: Node, request: JobEndRequest, job: Job) -> DrainAnswer:
@@ -22,6 +36,9 @@ async def do_job_end(node: Node, request: JobEndRequest, job: Job) -> DrainAnswe
         if node.cluster is not None:
             node.cluster.replicas.job_failures.given_up_s = trio.current_time()
         return DrainAnswer()
+    if request.task == "list_conflicts":
+        reports = await _conflicts(node)
+        return DrainAnswer(reports, len(reports))
     await node.vfs.writing.catch_up()
     if (cluster := node.cluster) is None:
         if request.task == "hurry" and node.uploads is not None:

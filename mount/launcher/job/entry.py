@@ -264,7 +264,9 @@ class JobEntry:
                 self._notes.remove_forgotten()
         elif action is Action.BARE:
             if cause is not None:
-                does = "does so" if cause.phase is Phase.BARE else "has the mount"
+                does = (
+                    "does so" if cause.phase is Phase.BARE else "has the mount, and shares no locks"
+                )
                 why_bare = f"{self._name(cause)} {does}; a directory of its own would give this job the speed"
             say_error(f"running directly on {self._directory}, because {why_bare}")
             is_earlier = cause is not None and cause.id in self._others.earlier

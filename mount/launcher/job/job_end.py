@@ -88,11 +88,13 @@ class JobEnd:
         self._options = options
         self._may_restart = options.restart_follows and mount.uploads
         self._signalled_s = command.signalled_s
+        self._has_conflicts = False
 
     def run(self, presence: StartPresence) -> int:
         """Returns the exit status of `ckptfs run`."""
         with ending.exit_at_unheard_ctrl_c():
-            return self._end(presence)
+            status = self._end(presence)
+        return status or (EXIT_NOT_DURABLE if self._has_conflicts else 0)
 
     def _end(self, presence: StartPresence) -> int:
         mount, team, status = self._mount, self._team, self._command.status
@@ -192,6 +194,7 @@ class JobEnd:
         elif mount.uploads:
             began_ns = self._command.began_ns
             say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=False))
+        self._say_conflicts()
         self._close(erase=not (early.problem or self._may_restart), releases=False, halts=False)
         return self._command.status if is_safe else EXIT_NOT_DURABLE
 
@@ -231,6 +234,8 @@ class JobEnd:
         self._relay.finish(has_failed=bool(problem), is_uploaded=not problem)
         if problem:
             self._say_problem(problem, left)
+        else:
+            self._say_conflicts()
         speaks = team is None or team.speaks
         costs = last_line(mount.run, mount.settings, began_ns) if speaks and not problem else ""
         if speaks and is_unwritten and not problem:
@@ -279,6 +284,16 @@ class JobEnd:
         # A released claim shows the end of a job, but names no lost node.
         if team is not None and halts and (team.gone or not releases):
             self._relay.note_exit(team.gone)
+
+    def _say_conflicts(self) -> None:
+        """Reports the databases that lack commits of this start, or that may have failed its command."""
+        with contextlib.suppress(CkptfsError):
+            answer = ask_within(self._mount.run, JobEndRequest("list_conflicts"), CLIENT_S)
+            news = [one for one in answer.unsaved if one.since_ns > self._command.began_ns]
+            conflicts = [one for one in news if one.state == "conflict"]
+            self._has_conflicts = bool(conflicts)
+            for report in conflicts or (news if self._command.status else ()):
+                say_error(report.reason)
 
     def _close(self, *, erase: bool, releases: bool, halts: bool) -> None:
         mount, team = self._mount, self._team

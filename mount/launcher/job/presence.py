@@ -2,6 +2,7 @@
 
     .ckptfs-tier/start.JOB.ID    a start that has the mount, or asks for it. JOB: a hash of the job's name
     .ckptfs-tier/bare.JOB.ID     a start that runs on the bare directory. Only its own job reads it
+    .ckptfs-tier/bare-end-UID    has the time at which such a start has last ended beside a mount
 
 Invariants:
 - A live start touches its note every BEAT_S, and writes it again if another has removed it.
@@ -27,8 +28,10 @@ import msgspec
 from msgspec.structs import replace
 
 from fs.storage.base import HIDDEN
+from fs.storage.directory.updated_files import BARE_END_NOTE
 from mount.launcher.job.boards import NOTE_BYTES
 from mount.launcher.job.turns import JobStart, Phase
+from mount.system.namespaces import true_identity
 
 BEAT_S = 5.0
 LAST_SAVE_S = 300.0  # a command that outlasts a signal for this long goes on
@@ -109,6 +112,15 @@ class StartNotes:
         with contextlib.suppress(FileNotFoundError, PermissionError), self._opened() as fd:
             os.unlink(_name(start), dir_fd=fd)
 
+    def note_bare_end(self) -> None:
+        """Tells a mount that its pending changes may still meet those of another job."""
+        with self._opened() as fd:
+            if any(name.startswith("start.") for name in os.listdir(fd)):
+                name = f"{BARE_END_NOTE}{true_identity().uid}"
+                with open(name, "ab", opener=partial(_open_at, fd)) as file:
+                    os.utime(file.fileno(), (time.time(),) * 2)
+                    os.fchmod(file.fileno(), 0o644)
+
     def remove_forgotten(self) -> None:
         """Removes the notes of killed starts that no other one reads."""
         with self._opened() as fd:
@@ -166,6 +178,9 @@ class StartPresence:
             self.show(None if phase is None else replace(start, phase=phase))
             self._changed.wait(BEAT_S)
             self._changed.clear()
+        if self._phase is Phase.BARE:
+            with contextlib.suppress(OSError):
+                self._notes.note_bare_end()
         self.show(None)
 
     def close(self) -> None:

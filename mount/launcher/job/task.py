@@ -24,6 +24,7 @@ from pathlib import Path
 from fs.fuse import tether
 from mount.cli.output import say_error
 from mount.launcher.job import places, processes, task_link
+from mount.launcher.job.replaced_files import ReplacedFiles
 from mount.launcher.job.step import NodeTasks
 from mount.launcher.job.task_group import TaskGroup, fork_node_process
 from mount.launcher.job.task_link import (
@@ -100,9 +101,10 @@ def run_bare(
 ) -> int:
     """Runs a command without a mount, and returns its exit status. Raises JobError."""
     command = processes.UserCommand(arguments, {processes.VARIABLE: directory}, prepare)
+    replaced = ReplacedFiles(directory)
     while (status := command.wait(POLL_S)) is None:
         pass
-    return status
+    return replaced.finish(status)
 
 
 def _run_command(

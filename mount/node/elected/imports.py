@@ -7,6 +7,7 @@ import logging
 import trio
 
 from fs.storage.base import StoreError, StoreRefused
+from fs.storage.directory.updated_files import updates_of
 from fs.storage.object_metadata import name_of_part
 from fs.upload.covered_watch import CoveredWatch
 from mount.node.job import Job
@@ -44,6 +45,8 @@ async def import_names(node: Node, request: ImportRequest, job: Job) -> ImportAn
 async def compare(node: Node, request: CompareRequest, job: Job) -> Answer:
     """Follows the changes of other programs at some paths."""
     if isinstance(watch := node.store_watch, CoveredWatch):
+        if request.updated and (updates := updates_of(node.store)):
+            updates.note(request.updated, request.base, is_certain=request.is_certain)
         if request.is_awaited:
             for path in request.keys:
                 await watch.compare(path)

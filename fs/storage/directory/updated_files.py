@@ -1,0 +1,157 @@
+"""Keeps a job's uploads away from a database that another program uses too, which sees no lock of the mount.
+
+A job *updates* a file if its change builds on the earlier contents (mount.node.store_updates). If two sides update
+one file, neither version has all commits. The file is then *forked*: the other program keeps the name, and this
+store uses a hidden one for the key.
+
+Invariants:
+- A database and its sidecars are forked together, under names that fit each other.
+- A fork lasts as long as this process, and its names are never used again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import secrets
+import struct
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import xxhash
+
+from fs.storage.base import HIDDEN, ObjectInfo
+from fs.storage.checksums import Digests
+from fs.storage.directory.appending import has_checksums
+from fs.storage.directory.outside_changes import NAME_BYTES
+from fs.storage.directory.tree import Tree, descriptor, last_name
+
+SHARED_MEMORY, LOCK = "-shm", ".lock"
+SUFFIXES = ("", "-journal", "-wal", ".wal", SHARED_MEMORY, LOCK)
+# Notes in the hidden folder: of a job that runs without the mount, and of the end of one.
+BARE_NOTE, BARE_END_NOTE = "bare.", "bare-end-"
+RECENT_S = 60.0  # the mount may not have followed a change of this age
+TRANSACTION_S = 5.0  # from a read to the change that builds on it
+MAX_FILES = 16_384
+HEAD_BYTES = 1 << 20
+_WHOLE_FILE = struct.Struct("h30x")  # struct flock
+
+
+def fingerprint(mtime_ns: int, head: bytes) -> tuple[int, int]:
+    """Tells the versions of a file apart where times are whole seconds, as on Lustre."""
+    return mtime_ns, xxhash.xxh32_intdigest(head)
+
+
+@dataclass
+class UpdatedFile:
+    """*is_certain*: otherwise the job has only read it just before. *base*: the `fingerprint` at an open."""
+
+    key: str
+    since_s: float
+    noted_s: float = 0.0
+    is_certain: bool = False
+    base: tuple[int, int] | None = None
+    uploading: threading.Lock = field(default_factory=threading.Lock)
+
+
+class UpdatedFiles:
+    """The files in *tree* that a job updates. A file that cannot be read gives no evidence."""
+
+    def __init__(self, tree: Tree) -> None:
+        self._tree = tree
+        self._files: OrderedDict[str, UpdatedFile] = OrderedDict()
+
+    # these do not block
+
+    def note(self, key: str, base: tuple[int, int] | None, *, is_certain: bool) -> None:
+        file = self._files.setdefault(key, UpdatedFile(key, time.time() - RECENT_S))
+        file.noted_s = time.time()
+        file.is_certain |= is_certain
+        file.base = base or file.base
+        self._files.move_to_end(key)
+        if len(self._files) > MAX_FILES:
+            self._files.popitem(last=False)
+
+    def find(self, key: str) -> UpdatedFile | None:
+        """Returns the file with this key, or the one whose sidecar or lock it is."""
+        keys = (key.removesuffix(suffix) for suffix in reversed(SUFFIXES) if key.endswith(suffix))
+        return next(filter(None, map(self._files.get, keys)), None)
+
+    def fork(self, key: str) -> None:
+        name = b".%s.conflict-%s" % (last_name(key)[:NAME_BYTES], secrets.token_hex(8).encode())
+        for suffix in SUFFIXES:
+            self._tree.forks.setdefault(key + suffix, name + suffix.encode())
+
+    def fork_of(self, key: str) -> str:
+        """Returns the name of the job's version; "" if the file is not forked."""
+        return self._tree.forks.get(key, b"").decode(errors="replace")
+
+    # these do
+
+    def counts(self, file: UpdatedFile, stored_ns: int) -> bool:
+        """Returns whether the changes after the stored version with this mtime may be commits."""
+        if file.is_certain:
+            return True
+        # The job has read results.csv at its start, and has only appended since.
+        is_stored = stored_ns / 1e9 > file.noted_s + TRANSACTION_S
+        return not is_stored and self.has_other_job(file.noted_s - RECENT_S)
+
+    def has_other_job(self, since_s: float) -> bool:
+        """Returns whether a job has run directly on the directory since then."""
+        with contextlib.suppress(OSError), self._tree.directory(f"{HIDDEN}/") as folder:
+            for name in os.listdir(folder):
+                if os.fsdecode(name).startswith((BARE_NOTE, BARE_END_NOTE)):
+                    try:
+                        with descriptor(folder + name) as fd:  # this makes NFS ask its server
+                            if os.fstat(fd).st_mtime > since_s:
+                                return True
+                    except FileNotFoundError:
+                        return True  # it has just ended
+        return False
+
+    @contextlib.contextmanager
+    def locked(self, key: str) -> Iterator[bool]:
+        """Takes the locks of a reader. Yields False if another program writes, or has the write-ahead log open."""
+        with contextlib.ExitStack() as stack:
+            is_free = True
+            for suffix in (LOCK, "", SHARED_MEMORY):
+                with contextlib.suppress(OSError), self._tree.entry(key + suffix) as path:
+                    fd = stack.enter_context(descriptor(path))
+                    is_free &= _has_no_lock(fd) if suffix == SHARED_MEMORY else _try_read_lock(fd)
+            yield is_free
+
+    def read_head(self, key: str, size_bytes: int = HEAD_BYTES) -> bytes:
+        with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as fd:
+            return os.pread(fd, size_bytes, 0)
+        return b""
+
+    def has_contents(self, key: str, digests: Digests) -> bool:
+        with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as fd:
+            unknown = ObjectInfo(key, os.fstat(fd).st_size, "", 0, {})
+            return unknown.size == digests.size and has_checksums(fd, unknown, b"", digests)
+        return False
+
+
+def updates_of(store: object) -> UpdatedFiles | None:
+    """Returns those of a store, which may be wrapped, if it is a directory."""
+    updates = getattr(store, "updates", None)
+    return updates if isinstance(updates, UpdatedFiles) else None
+
+
+def _try_read_lock(fd: int) -> bool:
+    try:
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _WHOLE_FILE.pack(fcntl.F_RDLCK))
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return error.errno not in (errno.EAGAIN, errno.EACCES)  # some filesystems have no locks
+    return True
+
+
+def _has_no_lock(fd: int) -> bool:
+    answer = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _WHOLE_FILE.pack(fcntl.F_WRLCK))
+    return _WHOLE_FILE.unpack(answer) == (fcntl.F_UNLCK,)

@@ -1,0 +1,135 @@
+"""Tells the publisher which files of a covered directory the job updates (fs.storage.directory.updated_files).
+
+The worker sees neither the locks of a single mount, nor whether a file serves as one. So it goes by these signs:
+- A file that is opened for reading and writing, and keeps its contents, is a database.
+- A file that is read, appended to and synced is a journal.
+- Any other file that is changed right after a read counts only beside another job, because a user takes no lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import OrderedDict, deque
+from typing import NamedTuple
+
+import trio
+
+from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.pointers import is_tracker
+from fs.storage.directory.updated_files import HEAD_BYTES, MAX_FILES, TRANSACTION_S, fingerprint
+from mount.node.coordinator import Coordinator
+from mount.node.core import Core
+from mount.node.job import outcome_of
+from mount.protocol.permissions import MOUNT_OWNER
+from mount.protocol.requests import CompareRequest
+
+TELL_S = 1.0
+MAX_DATABASES = 8
+_KIND = os.O_ACCMODE | os.O_TRUNC | os.O_APPEND | os.O_EXCL
+
+
+class _Read(NamedTuple):
+    at_s: float
+    size: int
+
+
+class _Told(NamedTuple):
+    at_s: float
+    is_certain: bool
+
+
+class StoreUpdates:
+    """Follows the calls of the job on this node."""
+
+    def __init__(self, core: Core, coordinator: Coordinator) -> None:
+        self._core = core
+        self._coordinator = coordinator
+        self._reads: OrderedDict[str, _Read] = OrderedDict()
+        self._told: OrderedDict[str, _Told] = OrderedDict()
+        self.databases: deque[str] = deque(maxlen=MAX_DATABASES)  # also if their open has failed
+
+    def is_updated(self, ino: int) -> bool:
+        return bool(self._told) and any(
+            key in self._told for key in self._core.paths.current_keys(ino)
+        )
+
+    def was_just_read(self, key: str) -> bool:
+        read = self._reads.get(key)
+        return read is not None and trio.current_time() < read.at_s + TRANSACTION_S
+
+    def before_open(self, ino: int, flags: int) -> None:
+        if flags & _KIND == os.O_RDWR:
+            keys = self._core.paths.current_keys(ino)
+            self.databases.extend({*keys}.difference(self.databases))
+
+    async def after_open(self, ino: int, flags: int) -> None:
+        for key in self._core.paths.current_keys(ino):
+            if flags & os.O_ACCMODE == os.O_RDONLY:
+                self._note_read(key, ino)
+            elif flags & _KIND == os.O_RDWR:
+                await self._tell(key, is_certain=True, base=self._base_of(ino))
+            elif self.was_just_read(key) and not flags & os.O_APPEND:
+                await self._tell(key, is_certain=False)
+
+    async def before_version(self, ino: int, *, is_synced: bool) -> None:
+        """Call it before the close or the fsync of a writer."""
+        open_files = self._core.open_files
+        flags = open_files.writer_flags(ino)
+        if flags & os.O_TRUNC:
+            return
+        # open(path, "a+"), whose reads passthrough hides; or an open under an earlier worker
+        may_read = open_files.may_be_mapped(ino) and not flags & os.O_EXCL
+        is_seen = ino in self._core.kernel.calls.read_by_writers
+        is_hidden = ino not in open_files.plain_writers or not flags
+        for key in self._core.paths.current_keys(ino):
+            if flags & _KIND == os.O_RDWR:
+                await self._tell(key, is_certain=True)
+            elif self.was_just_read(key) and self._reads[key].size != self._size_of(ino):
+                await self._tell(key, is_certain=is_synced)
+            elif may_read and (is_seen or is_hidden):
+                await self._tell(key, is_certain=is_synced and is_seen)
+
+    async def before_replace(self, parent: int, name: bytes) -> None:
+        if (key := self._core.paths.key(parent, name)) and self.was_just_read(key):
+            await self._tell(key, is_certain=False)
+
+    def _size_of(self, ino: int) -> int:
+        core = self._core
+        stamp = core.open_files.stamp(ino) if core.open_files.has_writers(ino) else None
+        status = stamp or core.index.attr(ino)
+        return status.size if status else 0
+
+    def _note_read(self, key: str, ino: int) -> None:
+        self._reads.pop(key, None)
+        self._reads[key] = _Read(trio.current_time(), self._size_of(ino))
+        if len(self._reads) > MAX_FILES:
+            self._reads.popitem(last=False)
+
+    def _base_of(self, ino: int) -> tuple[int, int] | None:
+        arena, stamp = self._core.resources.arena, self._core.open_files.stamp(ino)
+        if stamp is not None and not stamp.mtime_ns % 10**9 and not arena.is_on_disk(ino):
+            with contextlib.suppress(OSError):
+                return fingerprint(stamp.mtime_ns, arena.read(ino, HEAD_BYTES))
+        return None
+
+    async def _tell(
+        self, key: str, *, is_certain: bool, base: tuple[int, int] | None = None
+    ) -> None:
+        if not is_certain and (has_weights_suffix(key) or is_tracker(key)):
+            return  # a job resumes, and saves at once
+        now_s, told = trio.current_time(), self._told.get(key)
+        if (
+            told
+            and not base
+            and told.is_certain >= is_certain
+            and now_s < told.at_s + TRANSACTION_S
+        ):
+            return  # later it is repeated, because another node may publish by then
+        self._told.pop(key, None)
+        self._told[key] = _Told(now_s, is_certain)
+        if len(self._told) > MAX_FILES:
+            self._told.popitem(last=False)
+        request = CompareRequest([], updated=key, is_certain=is_certain, base=base)
+        with trio.move_on_after(TELL_S):
+            await outcome_of(self._coordinator.ask(request, TELL_S, user=MOUNT_OWNER))
