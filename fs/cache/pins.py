@@ -254,6 +254,7 @@ class Pin:
         self.fd = fd
         self.is_lost = False
         self.is_copy = False
+        self.snapshot_of: VersionId | None = None
         self._pins = pins
         self._users = 1
 
@@ -281,6 +282,7 @@ class Pins:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         self.held = HeldVersions(arena)
+        self.snapshots: dict[VersionId, Pin] = {}  # see fs.posix.snapshots
         self._by_ino: dict[int, list[Pin]] = {}
         self._given_up = 0, 0.0
 
@@ -323,7 +325,22 @@ class Pins:
         self._by_ino.setdefault(attr.ino, []).append(pin)
         return pin
 
+    def add_snapshot(self, number: InodeNumber, pin: Pin) -> None:
+        """Lets uploads and other nodes find a pin."""
+        pin.snapshot_of = number, pin.attr.version
+        self.snapshots[pin.snapshot_of] = pin
+
+    def use_copy(self, pin: Pin, fd: int) -> None:
+        """Makes a pin read the copy *fd*, which is about to lose its name."""
+        self.arena.reclaimer.replace(pin.fd, fd)
+        pin.is_copy = True
+        if self.arena.places.is_in_ram(fd):
+            self.arena.drafts.add(pin.fd)
+
     def remove(self, pin: Pin) -> None:
+        self.arena.drafts.discard(pin.fd)
+        if pin.snapshot_of is not None and self.snapshots.get(pin.snapshot_of) is pin:
+            del self.snapshots[pin.snapshot_of]
         pins = self._by_ino[pin.attr.ino]
         pins.remove(pin)
         if not pins:

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from fs.errors import FsError, exists, not_found
 from fs.metadata.database import Index
+from fs.metadata.usage import USAGE_XATTR
 from fs.types import RENAME_EXCHANGE, RENAME_NOREPLACE, Attr, DirEntry, Fault, Op
 
 Inserted = Callable[[int], int]
@@ -469,5 +470,6 @@ class LocalCatalog:
             elif not index.delete_xattr(ino, name):
                 raise FsError(errno.ENODATA)
             index.set_ctime(ino, now_ns)
-            index.record_op(op.op_id, -ino if created else ino)
+            if name != USAGE_XATTR:
+                index.record_op(op.op_id, -ino if created else ino)
         self._fault("setxattr:after_commit")

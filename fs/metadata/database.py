@@ -49,6 +49,7 @@ FILE_LINKS = 1000  # limit of names per file, for the same reason
 LOG_EVERY_S = 60.0
 MAX_CACHED_ATTRS = 4096
 RANGE_ROWS = 500
+MAX_NEW_XATTRS = 10_000
 RECENT_OPS = 8192  # far more than the requests that are executed but unanswered when a worker dies
 
 _SCHEMA = """
@@ -197,6 +198,7 @@ class Index:
             numbers: dict[str, int] = dict(self.db.execute("SELECT key,value FROM meta"))
             self._next_ino = self._ino_limit = numbers["ino"]
             self._next_cookie = self._cookie_limit = numbers["cookie"]
+            self.new_xattrs: dict[int, None] = {}  # inodes; the uploads empty it
             self.node_ids = NodeIds(self.db)
         except (sqlite3.DatabaseError, KeyError, IndexDamaged) as error:
             self.db.close()
@@ -609,6 +611,9 @@ class Index:
 
     def set_xattr(self, ino: int, name: bytes, value: bytes) -> None:
         # no INSERT OR REPLACE: it would not fire the trigger that subtracts the old value
+        self.new_xattrs[ino] = None
+        if len(self.new_xattrs) > MAX_NEW_XATTRS:
+            del self.new_xattrs[next(iter(self.new_xattrs))]
         query = "INSERT INTO xattr VALUES(?,?,?) ON CONFLICT DO UPDATE SET value=excluded.value"
         self.db.execute(query, (ino, name, value))
 

@@ -20,6 +20,7 @@ class Usage(enum.IntFlag):
     NONE = 0
     SYNCED = 1  # by fsync(2), or in a way that passthrough hides
     OUTPUT = 2  # its writers go on between its versions, and it is not half of a save
+    CONTINUED = 4  # a writer has changed it without emptying it first
 
 
 def usage_of(index: Index, ino: int) -> Usage:

@@ -1,13 +1,14 @@
 """Gives versions to files that are still being written.
 
-- A log stays open for days. It gets a version `LOG_INTERVAL_S` after a change. No other open file does: it may be half
-  of a checkpoint.
+- A log or another output (fs.posix.outputs) stays open for days. It gets a version `LOG_INTERVAL_S` after a change. No
+  other open file does: it may be half of a checkpoint.
 - But another node may wait for a version that writers without a lock have changed in place, while they wait for that
   node at a barrier. Their file gets a version when they pause.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 from typing import Protocol
@@ -18,20 +19,26 @@ from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.names import is_log
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
-from fs.types import FH_WRITABLE, Attr
+from fs.posix.outputs import FLUSH_S
+from fs.posix.written_files import WrittenFiles
+from fs.threads import in_slices
+from fs.types import Attr
 
 log = logging.getLogger("ckptfs.files")
 
 POLL_S = 1.0
-LOG_INTERVAL_S = 15.0
+LOG_INTERVAL_S = FLUSH_S
 
 
 class FileHandles(Protocol):
     """The operations of the vfs that close a file."""
 
     locked_by_writer: set[int]
+    half_copied: dict[int, bool]
 
-    async def flush(self, fh: int) -> None: ...
+    async def flush_open(self, ino: int) -> None: ...
+
+    async def wait_finished(self, ino: int) -> None: ...
 
 
 class UnclosedFiles:
@@ -41,10 +48,17 @@ class UnclosedFiles:
     """
 
     def __init__(
-        self, index: Index, open_files: OpenFiles, handles: FileHandles, *, has_copies: bool
+        self,
+        index: Index,
+        open_files: OpenFiles,
+        written: WrittenFiles,
+        handles: FileHandles,
+        *,
+        has_copies: bool,
     ) -> None:
         self._index = index
         self._open_files = open_files
+        self._written = written
         self._handles = handles
         self._has_copies = has_copies
         self._paths = ObjectKeys(index)
@@ -84,7 +98,7 @@ class UnclosedFiles:
     async def _try_flush(self, ino: int) -> None:
         try:
             if self._open_files.has_writers(ino) and ino not in self._handles.locked_by_writer:
-                await self._handles.flush(ino | FH_WRITABLE)
+                await self._handles.flush_open(ino)
         except OSError as error:
             log.warning("cannot publish inode %d for another node: %s", ino, error)
 
@@ -108,13 +122,20 @@ class UnclosedFiles:
             logs.discard(attr.ino)
 
     async def flush_logs(self, after_s: float = 0.0) -> None:
-        """Gives a new version to each open log that has differed from its last version for *after_s*."""
+        """Gives a new version to each open log or output that has differed from its last version for *after_s*."""
         self._paths.invalidate()
         now_s, logs = trio.current_time(), self._open_files.logs
-        open_logs = [ino for ino in self._open_files.writing_inodes() if ino in logs]
-        changed = []
-        for attr in filter(None, map(self._index.attr, open_logs)):
-            logs.add(attr.ino)  # closed logs are forgotten first
+        changed, outputs = [], set[int]()
+        async for ino in in_slices(self._open_files.writing_inodes() if self._has_copies else ()):
+            if (attr := self._index.attr(ino)) is None or not self._open_files.has_writers(ino):
+                continue
+            if ino in logs and attr.nlink and not self.is_log(ino):
+                logs.discard(ino)  # it was renamed
+            if ino in logs:
+                logs.add(ino)  # closed logs are forgotten first
+            elif attr.nlink and attr.cached:
+                with contextlib.suppress(OSError):
+                    outputs.update([ino] if await self._written.review(attr) else ())
             if self._open_files.has_unsaved_bytes(attr):
                 changed.append((attr.ino, attr.version))
         self._due_s = {key: self._due_s.get(key, now_s + after_s) for key in changed}
@@ -122,12 +143,13 @@ class UnclosedFiles:
             current = self._index.attr(ino)
             if current is None or current.version != version or (after_s and now_s < due_s):
                 continue
-            if ino in logs and self._open_files.has_writers(ino) and self.is_log(ino):
+            is_output = self.is_log(ino) if ino in logs else ino in outputs and current.nlink > 0
+            if is_output and self._open_files.has_writers(ino):
                 self._due_s.pop((ino, version), None)
                 try:
-                    await self._handles.flush(ino | FH_WRITABLE)
+                    await self._handles.flush_open(ino)
                 except OSError as error:
-                    log.warning("cannot record new lines of inode %d, will retry: %s", ino, error)
+                    log.warning("cannot record new bytes of inode %d, will retry: %s", ino, error)
 
     def recover(self) -> None:
         """Finds the open logs of a dead worker."""

@@ -35,13 +35,17 @@ from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, EditOvertaken, EditRefused, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
+from fs.metadata.usage import USAGE_XATTR
 from fs.posix.changes import Changes
+from fs.posix.leaks import LeakedSaves
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
 from fs.posix.shared_memory import may_be_database
 from fs.posix.slices import Step, StepKind
+from fs.posix.snapshots import Snapshots
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.writing import Writing
+from fs.posix.written_files import WrittenFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
 from fs.types import (
@@ -146,8 +150,13 @@ class Vfs:
         self._cache = cache
         self.virtual_xattrs = virtual_xattrs or VirtualXattrs(index, open_files, None, None)
         self._copies = copies
-        self.unclosed = UnclosedFiles(index, open_files, self, has_copies=cache is not None)
-        self.writing = Writing(index, open_files, self)
+        self._written = written = WrittenFiles(index, open_files, catalog)
+        self.unclosed = UnclosedFiles(
+            index, open_files, written, self, has_copies=cache is not None
+        )
+        self.snapshots = Snapshots(index, open_files, written, self)
+        leaks = None if cache is None else LeakedSaves(index, open_files, catalog, written)
+        self.writing = Writing(index, open_files, self, leaks)
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
         self._finishing: dict[trio.Event, int] = {}  # files whose new version is being recorded
@@ -354,14 +363,15 @@ class Vfs:
         """Returns whether a closed file that is emptied gets a new backing file."""
         return bool(self.open_files.pins.held.of_file(ino)) or self.arena.is_on_disk(ino)
 
-    def _save_version(self, attr: Attr, *, truncates: bool) -> None:
+    def _save_version(self, attr: Attr, *, truncates: bool, appends: bool = False) -> None:
         """Saves contents that are being uploaded, or read by other nodes, before the file is changed."""
         if self.shared is not None:
             self.shared.save_version(attr)
         if truncates:
             is_open = self.open_files.is_open(attr.ino)
             self.open_files.pins.before_truncate(attr.ino, is_open=is_open)
-        else:
+            self._written.note_emptied(attr)
+        elif not appends:
             self.open_files.pins.before_write(attr.ino)
 
     async def _shrink(self, attr: Attr, size: int) -> Attr:
@@ -612,6 +622,7 @@ class Vfs:
             attr = await self._download(attr.ino)
         if writable:
             self.unclosed.note_writer(attr, flags)
+            self._written.note_open(attr)
             self._note_writer(attr.ino, flags)
             if flags & os.O_TRUNC and not flags & os.O_EXCL and not attr.size:
                 self.changes.add(attr.ino, Step(StepKind.EMPTY))
@@ -682,9 +693,12 @@ class Vfs:
         drops_privileges = writable and self._has_privileges(attr, op)
         if writable:
             self.unclosed.note_writer(attr, flags)
+            self._written.note_open(attr)
             self._note_writer(ino, flags)
         if writable and (flags & os.O_TRUNC or ino not in self.open_files.logs):
-            self._save_version(attr, truncates=bool(flags & os.O_TRUNC))
+            self._save_version(
+                attr, truncates=bool(flags & os.O_TRUNC), appends=bool(flags & os.O_APPEND)
+            )
         may_be_mapped = self.open_files.count_writers(ino) and self.open_files.may_be_mapped(ino)
         self.open_files.note_open(ino, flags, drop_privileges=drops_privileges)
         if writable and not flags & (os.O_TRUNC | os.O_APPEND) and self.changes.is_hidden(ino):
@@ -717,6 +731,8 @@ class Vfs:
         if self._cache is not None:
             try:
                 await self._cache.admission.make_room_for_writer(ino)
+                if self.open_files.writer_flags(ino) & os.O_DSYNC:  # its writes send no request
+                    await self._written.note_synced(ino)
             except Exception:
                 log.exception("cannot free space for writing to inode %d", ino)
         return ino | FH_CACHED | FH_WRITABLE
@@ -735,13 +751,24 @@ class Vfs:
     async def flush(self, fh: int) -> None:
         """Handles close(2) of one descriptor: the contents get a new version if they have changed."""
         if fh & FH_WRITABLE:
-            await self._check_written(fh & FH_INO_MASK)
-            await self._finish_version(fh & FH_INO_MASK, mapped=False)
+            await self._note_usage(fh & FH_INO_MASK, is_sync=False)
+            await self.flush_open(fh & FH_INO_MASK)
+            await self.snapshots.wait_in_sync(fh & FH_INO_MASK)
+
+    async def flush_open(self, ino: int) -> None:
+        """Gives the contents of an open file a new version if they have changed."""
+        await self._check_written(ino)
+        await self._finish_version(ino, mapped=False)
+
+    async def _note_usage(self, ino: int, *, is_sync: bool) -> None:
+        if self._cache is not None and (attr := self.index.attr(ino)) is not None:
+            await self._written.before_version(attr, is_sync=is_sync)
 
     async def fsync(self, fh: int) -> None:
         """Completes the current version, then waits for the conditions of user rules, such as replication."""
         ino = fh & FH_INO_MASK
-        if fh & FH_WRITABLE:
+        await self._note_usage(ino, is_sync=True)
+        if fh & FH_WRITABLE or self.open_files.has_writers(ino):  # any descriptor syncs all writes
             await self._check_written(ino)
             # stores through a mapping do not change the mtime, but must be replicated or uploaded too
             mapped = self._copies is not None and self.open_files.may_be_mapped(ino)
@@ -752,6 +779,7 @@ class Vfs:
                 ino = self.index.node_ids.current(ino)  # it may have been merged
         if self._copies is not None:
             await self._copies.wait_fsync(ino)
+        await self.snapshots.wait_in_sync(ino)
 
     async def release(self, fh: int) -> None:
         """Handles the end of one open, after all its descriptors are closed."""
@@ -994,7 +1022,7 @@ class Vfs:
 
     def listxattr(self, ino: int, op: Op) -> list[bytes]:
         """Returns the names of extended attributes. Only root sees trusted ones."""
-        names = self.index.xattr_names(ino)
+        names = [name for name in self.index.xattr_names(ino) if name != USAGE_XATTR]
         return [name for name in names if op.uid == 0 or not name.startswith(b"trusted.")]
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, op: Op) -> None:

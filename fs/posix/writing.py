@@ -8,6 +8,7 @@ An open for writing usually ends with the kernel's release. The exceptions are:
     an open whose release has failed      when a retry succeeds; the kernel does not repeat it
     a descriptor from an earlier mount    at its close, or `QUIET_NS` after a change: a dead mount hides the close
     children with an inherited descriptor when /proc shows that the openers are done; a change begins it anew
+    a leaked descriptor of a save         when the file rests and is whole (fs.posix.leaks); likewise
 
 Invariants:
 - In doubt a file is still being written.
@@ -32,6 +33,8 @@ import trio
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.metadata.database import Index
 from fs.posix.holdings import UNKNOWN, Holdings, holdings_by_process, holdings_of_all
+from fs.posix.leaks import LeakedSaves
+from fs.posix.snapshots import Snapshots
 from fs.posix.unclosed import UnclosedFiles
 from fs.threads import in_slices, run_in_thread
 from fs.types import FH_INO_MASK, FH_WRITABLE
@@ -53,6 +56,7 @@ class Closing(Protocol):
 
     locked_by_writer: set[int]
     unclosed: UnclosedFiles
+    snapshots: Snapshots
 
     def on_written(self, ino: int) -> None: ...
 
@@ -75,7 +79,10 @@ class _Openers(msgspec.Struct):
 class Writing:
     """Ends the opens in *open_files*."""
 
-    def __init__(self, index: Index, open_files: OpenFiles, vfs: Closing) -> None:
+    def __init__(
+        self, index: Index, open_files: OpenFiles, vfs: Closing, leaks: LeakedSaves | None
+    ) -> None:
+        self._leaks = leaks
         self._index = index
         self._open_files = open_files
         self._vfs = vfs
@@ -122,9 +129,12 @@ class Writing:
         """Ends the writers for which no release comes, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._watch_mappings)
+            if self._leaks is not None:
+                self._nursery.start_soon(self._watch_leaks, self._leaks)
             while True:
                 await trio.sleep(POLL_S)
                 try:
+                    await self._vfs.snapshots.expire()
                     await self.catch_up()
                 except Exception:
                     log.exception("cannot record the changes of open files; retrying")
@@ -283,6 +293,23 @@ class Writing:
                 self._index.set_note(OUTSIDE_NOTE, msgspec.json.encode(outside))
             self._noted_outside = set(outside)
 
+    # leaked descriptors
+
+    async def _watch_leaks(self, leaks: LeakedSaves) -> None:
+        open_files = self._open_files
+        while True:
+            await trio.sleep(POLL_S)
+            async for ino in in_slices(open_files.writing_inodes()):
+                open_files.notice_heirs(ino)
+                attr, stamp = self._index.attr(ino), open_files.stamp(ino)
+                if attr is None or not attr.nlink or ino in self._vfs.locked_by_writer:
+                    continue
+                try:
+                    if await leaks.is_whole(attr) and open_files.stamp(ino) == stamp:
+                        await self._leave_to_heirs(ino, self._openers.get(ino))
+                except (OSError, sqlite3.OperationalError) as error:
+                    log.debug("cannot examine inode %d: %s", ino, error)
+
     # children with an inherited descriptor (heirs)
 
     def note_opener(self, ino: int, process: int) -> None:
@@ -364,7 +391,7 @@ class Writing:
         now = open_files.stamp(ino)
         return now is not None and now.size > 0 and now == file.closed_as
 
-    async def _leave_to_heirs(self, ino: int, file: _Openers) -> None:
+    async def _leave_to_heirs(self, ino: int, file: _Openers | None) -> None:
         await self._vfs.wait_finished(ino)
         if not self._open_files.count_writers(ino):
             return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -17,17 +17,32 @@ from fs.metadata.catalog import no_fault
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
+from fs.posix.snapshots import Snapshot
 from fs.storage.base import ObjectStore, lacks_space
 from fs.storage.checksums import Digests
 from fs.storage.retry import StoreCaller
 from fs.storage.size_classes import BySize, hashing_limiters
-from fs.types import Attr, Fault
+from fs.types import Attr, Fault, InodeNumber
 from fs.upload.multipart_table import MultipartTable, UploadEntry
 from fs.upload.priority import PeerPriority
 
 
 class SnapshotOutdated(Exception):
     """The object store is not as the plan expects."""
+
+
+class SnapshotSource(Protocol):
+    """The node that writes a file. fs.posix.snapshots describes the methods. Another node's raise StoreError."""
+
+    async def pause(self, order_id: int) -> list[InodeNumber]: ...
+
+    async def take(
+        self, order_id: int, numbers: Collection[InodeNumber], edited: Collection[InodeNumber]
+    ) -> list[Snapshot]: ...
+
+    async def keep(self, order_id: int) -> None: ...
+
+    async def end(self, order_id: int) -> None: ...
 
 
 class RemoteFiles(Protocol):
@@ -69,6 +84,15 @@ class RemoteFiles(Protocol):
         Raises UploadMissing, KeyRefused.
         """
         ...
+
+    def source_at(self, arena: int) -> SnapshotSource | None:
+        """Returns the node of an arena, if it is alive and takes snapshots."""
+
+    def source_of(self, attr: Attr) -> SnapshotSource | None:
+        """Like `source_at`, for the writer of a version."""
+
+    async def catch_up(self) -> None:
+        """Returns when this node knows all changes that the others have made. Raises SnapshotOutdated."""
 
     def holding(self, attrs: list[Attr]) -> AbstractAsyncContextManager[None]:
         """Makes other nodes hold these versions until the block ends, even if the files are deleted."""
@@ -150,6 +174,7 @@ class TransferContext:
     multipart_table: MultipartTable
     store: ObjectStore
     caller: StoreCaller
+    snapshots: SnapshotSource
     fault: Fault = no_fault
     sizes: TransferSizes = field(default_factory=TransferSizes)
     stored: Callable[[], None] = lambda: None
@@ -190,6 +215,12 @@ class TransferContext:
     def sender_of(self, attr: Attr, *, is_here: bool) -> str:
         """Returns the node that uploads the parts of a file; "" for this one."""
         return "" if self.remote is None else self.remote.sender_of(attr, is_here=is_here)
+
+    def source_at(self, arena: int) -> SnapshotSource | None:
+        return self.snapshots if self.remote is None else self.remote.source_at(arena)
+
+    def source_of(self, attr: Attr) -> SnapshotSource | None:
+        return self.snapshots if self.remote is None else self.remote.source_of(attr)
 
     def is_path_taken(self, key: str) -> bool:
         """Returns whether the store has a file where a directory is needed, or the reverse, and cannot have both."""

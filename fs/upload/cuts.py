@@ -3,7 +3,7 @@
 Invariants:
 - Names, times and the keeper only choose the instant. A wrong guess shows half a save, as the run itself did.
 - No unit waits for ever. After a deadline, or if RAM or a user cannot wait, its cut is *forced*.
-- Logs and databases hold up no cut.
+- Logs, databases and other outputs hold up no cut (fs.upload.open_outputs).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.book import KeptSeries
 from fs.keeper.site import Site
 from fs.metadata.sidecars import SUFFIXES
+from fs.metadata.usage import Usage, usage_of
 from fs.policy.rules import PersistMode
 from fs.storage.base import SPARE
 from fs.types import Attr
@@ -65,6 +66,8 @@ class _Unit:
     """*since_s*: when it began to wait for a cut. *whole*: the complete saves that it has shown since."""
 
     rhythm: Rhythm
+    settle_s: float
+    output_roles: set[str] = field(default_factory=set)
     small_roles: set[str] = field(default_factory=set)
     since_s: float = math.inf
     whole: dict[KeptSeries, set[Save]] = field(default_factory=dict)
@@ -72,6 +75,12 @@ class _Unit:
     is_busy: bool = False  # its last cut was forced
     is_warned: bool = False
     first_save: int = 0
+
+    def forget_weights(self, key: str) -> None:
+        """Starts anew if the first versions of an output have passed for saves."""
+        if self.rhythm.knows(key) and role_of(key) not in self.output_roles:
+            self.output_roles.add(role_of(key))
+            self.rhythm = Rhythm(self.rhythm.began_s, self.settle_s)
 
     def stop_waiting(self) -> None:
         self.since_s, self.whole, self.is_busy = math.inf, {}, False
@@ -94,7 +103,8 @@ class Cuts:
             began_s = trio.current_time()
             if self._differences.is_one_unit and self._book.opened_ns:
                 began_s = time_of(self._book.opened_ns)
-            unit = _Unit(Rhythm(began_s, self._book.settle_ns / 1e9))
+            settle_s = self._book.settle_ns / 1e9
+            unit = _Unit(Rhythm(began_s, settle_s), settle_s)
         self._units[name] = unit
         if len(self._units) > MAX_UNITS + len(self._differences.units):
             del self._units[next(iter(self._units))]
@@ -105,6 +115,9 @@ class Cuts:
             return True
         return self._schedule.policy.rule_for(key).persist.mode is PersistMode.NEVER
 
+    def _is_output(self, attr: Attr | None) -> bool:
+        return attr is not None and Usage.OUTPUT in usage_of(self._transfer.index, attr.ino)
+
     # changes
 
     def note(self, key: str, written: Attr | None) -> None:
@@ -112,6 +125,9 @@ class Cuts:
         if not self._book.is_open or self._is_outside(key):
             return
         if written is not None and self._transfer.open_files.is_unfinished(written.ino):
+            return
+        if self._is_output(written):
+            self._unit(self._differences.unit_of(key)).forget_weights(key)
             return
         is_new = written and self._transfer.now_ns() - written.mtime_ns < RECENT_NS
         written_bytes = written.size if written and is_new else 0
@@ -209,6 +225,9 @@ class Cuts:
         running = (group.name for group in signs.running() if not wanted.overlaps(group.entry))
         return CutChoice(is_forced=True, running=frozenset(running))
 
+    def has_saved_since(self, name: str, since_s: float) -> bool:
+        return self._unit(name).rhythm.weights_s > since_s
+
     def was_too_early(self, name: str, choice: CutChoice) -> bool:
         """Returns whether a first save has gone on since its cut."""
         rhythm = self._unit(name).rhythm
@@ -216,7 +235,11 @@ class Cuts:
 
     def _look_at(self, name: str) -> SaveSigns | None:
         changes = self._differences.units.get(name, {})
-        inside = (found for found in reversed(changes.values()) if not self._is_outside(found.key))
+        inside = (
+            found
+            for found in reversed(changes.values())
+            if not (found.is_output or self._is_outside(found.key))
+        )
         if not (pending := list(itertools.islice(inside, SAMPLES))):
             return None
         unit = self._unit(name)
@@ -242,6 +265,8 @@ class Cuts:
         """Returns whether an open file may be a part of a running save."""
         key, open_ns = writer.key, self._transfer.now_ns() - writer.since_ns
         if self._is_outside(key) or self._differences.unit_of(key) != name:
+            return False
+        if self._is_output(self._transfer.paths.find(key)):
             return False
         if has_weights_suffix(key) or self._book.group_of(key):
             return open_ns < PATIENCE_NS

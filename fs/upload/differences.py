@@ -202,7 +202,8 @@ class Differences:
         self.changes: Counter[str] = Counter()  # how often each unit has changed
         self.pointers: dict[str, Difference] = {}
         self.forced: set[str] = set()  # files that a user wants uploaded
-        self.logs: set[str] = set()  # with new lines, outside of checkpoints
+        self.outputs: set[str] = set()  # with new bytes; logs only outside of checkpoints
+        self.synced: set[str] = set()
         self.touched: set[str] = set()  # directories that differ only in their time
         self.decisions: dict[str, UploadDecision] = {}  # of differences that are not uploaded now
         self.saving: Counter[str] = Counter()  # files with new contents, by checkpoint
@@ -234,7 +235,7 @@ class Differences:
         for table in (
             self._queue, self._moved, self._scanned, self._unit_of, self._keys_of, self.units,
             self.changes, self.pointers, self.forced, self.decisions, self.saving, self._savers,
-            self.displaced, self._deleting, self.logs, self.touched, self._noted,
+            self.displaced, self._deleting, self.outputs, self.synced, self.touched, self._noted,
         ):  # fmt: skip
             table.clear()
         self._counts, self._skipped, self._bytes = PathCounts(), PathCounts(), PathCounts()
@@ -292,6 +293,8 @@ class Differences:
         """Examines all changes."""
         for found in self.retention.expired():
             self._queue[found.ino] = None
+        self._queue.update(dict.fromkeys(self._index.new_xattrs.keys() & self._keys_of.keys()))
+        self._index.new_xattrs.clear()
         while not self.is_current:
             self.update_slice(SLICE_S)
             if not self.is_current:
@@ -528,8 +531,10 @@ class Differences:
             self.pointers[found.key] = found
         if found.forced and found.new is not None:
             self.forced.add(found.key)
-        if found.has_new_contents and not found.checkpoint and is_log(found.key):
-            self.logs.add(found.key)
+        if found.is_output and not (found.checkpoint and is_log(found.key)):
+            self.outputs.add(found.key)
+        if found.is_synced:
+            self.synced.add(found.key)
         self._count(found, 1)
         name, new = found.checkpoint, found.new
         if new is not None and (found.old is None or found.old.ino != new.attr.ino):
@@ -588,7 +593,8 @@ class Differences:
         if not self.units[found.unit]:
             del self.units[found.unit]
         self.forced.discard(key)
-        self.logs.discard(key)
+        self.outputs.discard(key)
+        self.synced.discard(key)
         self.pointers.pop(key, None)
         self.displaced.pop(key, None)
         self._count(found, -1)

@@ -19,6 +19,7 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
+from fs.checkpoints.names import is_log
 from fs.keeper.keeper import Keeper
 from fs.keeper.site import Names, Site
 from fs.metadata.paths import paths_above
@@ -35,6 +36,7 @@ from fs.upload.directory_times import copy_times
 from fs.upload.multipart import AbandonedUploads, MultipartUpload
 from fs.upload.multipart_table import UploadEntry
 from fs.upload.object_writer import ObjectWriter
+from fs.upload.open_outputs import OpenOutputs
 from fs.upload.plan import PathSet
 from fs.upload.remains import Remains
 from fs.upload.round import Round
@@ -83,9 +85,10 @@ class Publisher:
         self.keeper = Keeper(schedule.book, names, site, self.safe)
         self.cuts = Cuts(transfer, schedule, site)
         self.differences.on_change = self.cuts.note
+        self.outputs = OpenOutputs(transfer, schedule, site, self.writer)
         self.closed = ClosedVersions(transfer)
         self.differences.on_difference = self.closed.note
-        self.scopes = Scopes(transfer, self.differences, self.cuts, self._has_snapshot)
+        self.scopes = Scopes(transfer, self.differences, self.cuts, site, self._has_snapshot)
         self.deletions = EarlyDeletions(transfer, schedule)
         self.remains = Remains(transfer)
         self.unmovable: set[str] = set()  # directories that change file by file
@@ -471,7 +474,7 @@ class Publisher:
     async def _start_urgent(self, nursery: trio.Nursery) -> None:
         """Uploads files that a user or fsync(2) waits for, beside the rounds."""
         named: set[str] | None = None
-        async for key in in_slices([*self.differences.forced, *self._delayed_logs()]):
+        async for key in in_slices([*self.differences.forced, *self._delayed_outputs()]):
             if len(self.claimed) >= URGENT_UPLOADS:
                 return
             found = self.differences.at(key)
@@ -490,14 +493,23 @@ class Publisher:
                 self.claimed[key] = trio.Event()
                 nursery.start_soon(self._upload_now, found)
 
-    def _delayed_logs(self) -> Iterator[str]:
-        """Yields the logs that are due, but wait for a long round."""
+    def _delayed_outputs(self) -> Iterator[str]:
+        """Yields the outputs that are due, but wait for a long round or have no place in one."""
         early_s, now_ns = trio.current_time() - LOG_PATIENCE_S, self.transfer.now_ns()
+        outputs, apart = self.outputs, set()
+        for large in outputs.bulky():
+            apart.add(large.key)
+            is_due = self.schedule.decide(large, now_ns).action is UploadAction.UPLOAD
+            is_free = large.key not in outputs.in_rounds.get(large.unit, ())
+            if is_due and is_free and outputs.is_due(large):
+                yield large.key
         slow = {unit for unit, began_s in self._rounds.items() if began_s < early_s}
         slow = slow if self._is_directory else slow & self.schedule.uncut
-        for key in self.differences.logs if slow else ():
+        for key in self.differences.outputs - apart if slow else ():
             found = self.differences.at(key)
-            if found is None or found.unit not in slow:
+            if found is None or found.unit not in slow or outputs.would_pass_synced(found):
+                continue
+            if not is_log(key) and not outputs.may_go_alone(found):
                 continue
             is_recent = found.old is not None and now_ns - found.old.at_ns < LOG_PATIENCE_S * 1e9
             if not is_recent and self.schedule.decide(found, now_ns).action is UploadAction.UPLOAD:

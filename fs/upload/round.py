@@ -48,6 +48,7 @@ from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
 from fs.upload.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
 from fs.upload.staging import BEING_WRITTEN, LOOK_S, LOST, RETRY_S, RoundOwner, Staging
 from fs.upload.switch import Switch
+from fs.upload.synced_order import is_side_file, must_precede
 
 BUSY_LOOK_S = 0.1  # between two looks at a save of many files, which shares the event loop
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
@@ -64,6 +65,7 @@ class Round(Staging):
         super().__init__(publisher, unit)
         self._began_s = trio.current_time()
         self._has_changed = False
+        self._has_skipped = False  # a refused file; the next plan knows which deletions wait for it
         self._refused_pointer = ""  # why the store does not delete one
         self._blocking: set[str] = set()  # keys that are deleted before new objects appear
         self._deleted: set[str] = set()
@@ -82,8 +84,9 @@ class Round(Staging):
             if (choice := await self._wait_for_cut()) is None:
                 return True
             self._began_s, cut_ns = trio.current_time(), self._transfer.now_ns()
-            changes = dict(publisher.differences.units.get(self._unit, {}))
             spared = publisher.deletions.spared_in(self._unit)
+            changes = await self._take_cut(choice)
+            outputs = {key: changes[key] for key in publisher.outputs.in_rounds[self._unit]}
             self._is_exact = not choice.is_forced and any(
                 map(self._is_new_weights, changes.values())
             )
@@ -93,6 +96,8 @@ class Round(Staging):
             if await publisher.safe.open_series(changes.values()):
                 return True
             await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)
+            changes |= {key: found for key, found in outputs.items() if not is_log(key)}
+            self._missing += filter(must_precede, filter(None, map(outputs.get, publisher.claimed)))
             left_out = [*publisher.claimed, *self._displacer.hold_back(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)
@@ -112,6 +117,7 @@ class Round(Staging):
                     if saved:
                         publisher.safe.note_cut(self._unit, cut_ns)
             publisher.cuts.note_published(self._unit, choice)
+            publisher.outputs.note_published(self._unit, cut_ns, plan.uploads)
             publisher.deletions.note_published(self._unit, spared, replaced)
             if self._checkpoints:
                 self._transfer.open_files.pins.end_alarm()
@@ -119,8 +125,30 @@ class Round(Staging):
             await trio.sleep(RETRY_S)
             return True
         finally:
+            publisher.outputs.in_rounds.pop(self._unit, None)
             self._close()
         return self._has_changed
+
+    async def _take_cut(self, choice: CutChoice) -> dict[str, Difference]:
+        """Returns the differences of the unit, with snapshots of the files that its job goes on writing."""
+        publisher = self._publisher
+        try:
+            changes = await self._open.take_cut(publisher.claimed)
+            keys = filter(changes.__contains__, {*publisher.differences.outputs, *self._open.taken})
+            publisher.outputs.in_rounds[self._unit] = {
+                key for key in keys if changes[key].is_output
+            }
+            if self._open.taken:  # while their writers pause, pointers name files that exist
+                await self._read_pointers(self._open.taken)
+                changes |= self._open.taken
+        finally:
+            if self._open.is_used:
+                publisher.start_task(self._open.keep)
+        is_late = self._open.is_used and not choice.is_forced
+        if is_late and publisher.cuts.has_saved_since(self._unit, self._began_s):
+            publisher.cuts.note_lost(self._unit)
+            raise SnapshotOutdated
+        return changes
 
     def _unsure(self) -> dict[str, StoredObject | None]:
         publisher = self._publisher
@@ -170,6 +198,8 @@ class Round(Staging):
                 ):
                     return None
                 choice = publisher.cuts.choose(unit) if is_joined else CutChoice(LOOK_S)
+                if not choice.wait_s and not publisher.cuts.is_urgent(unit):
+                    choice = choice._replace(wait_s=publisher.outputs.wait_s(unit, self._has_save))
                 if not choice.wait_s:
                     return choice
                 if sending is None and is_joined:
@@ -189,6 +219,10 @@ class Round(Staging):
             if sending is not None:
                 sending.cancel()
 
+    def _has_save(self) -> bool:
+        newest = reversed(self._publisher.differences.units.get(self._unit, {}).values())
+        return any(map(self._is_new_weights, itertools.islice(newest, SAMPLES)))
+
     def _has_current_parts(self) -> bool:
         """Returns whether a later cut could use all parts that were sent."""
         found = ((self._transfer.paths.find(key), one.attr) for key, one in self._uploads.items())
@@ -199,7 +233,7 @@ class Round(Staging):
         return self._unit in map(differences.unit_of, differences.displaced)
 
     def _is_new_weights(self, found: Difference) -> bool:
-        if not found.has_new_contents or is_aside(found.key) or is_log(found.key):
+        if not found.has_new_contents or is_aside(found.key) or found.is_output:
             return False
         if not may_hold_weights(found.key, found.size) or found.key.endswith("/"):
             return False
@@ -218,6 +252,12 @@ class Round(Staging):
         """Uploads one file that no pointer names."""
         self._is_alone = True
         try:
+            is_bulky = any(one.key == found.key for one in self._publisher.outputs.bulky())
+            try:
+                found = await self._open.take_one(found)
+            finally:
+                self._publisher.start_task(self._open.keep)
+            taken_ns = self._transfer.now_ns()
             changes, safe = {found.key: found}, self._publisher.safe
             await self._publisher.differences.update()
             await safe.open_series([found])
@@ -227,7 +267,9 @@ class Round(Staging):
             await self.put_private_directories(found.key)
             if await self._read_pointers(changes) or changes[found.key].new_names:
                 return
-            if not await self._prepare([found]) and not await self._send_parts([found]):
+            if await self._prepare([found]) or await self._send_parts([found]):
+                self._note_gone(found.key)
+            elif await self._follows_synced(found, taken_ns, may_wait=is_bulky):
                 async with safe.changing(safe.series_of(changes)):
                     await self._save_kept([found])
                     await self._transfer.record_intent(found.key, [found.key])
@@ -237,6 +279,19 @@ class Round(Staging):
             return
         finally:
             self._close()
+
+    async def _follows_synced(self, found: Difference, taken_ns: int, *, may_wait: bool) -> bool:
+        """Returns whether the store has what was synced before the bytes of an output, which goes alone."""
+        outputs, unit = self._publisher.outputs, self._unit
+        if found.forced or found.key not in self._open.taken:
+            return True
+        while outputs.would_pass_synced(found):
+            if outputs.cut_ns.setdefault(unit, 0) > taken_ns:
+                break
+            if not may_wait:
+                return False
+            await self._publisher.next_progress()
+        return True
 
     async def put_private_directories(self, key: str) -> None:
         """Uploads the directories that hide a file from other users."""
@@ -279,7 +334,7 @@ class Round(Staging):
 
         def creation(found: Difference) -> ObjectStep:
             assert found.new is not None
-            attr, run = found.new.attr, functools.partial(self._put, found)
+            attr, run = found.new.attr, functools.partial(self._put_or_skip, found)
             inos = (attr.ino, found.old.ino) if found.old else (attr.ino,)
             return ObjectStep(found.key, attr.size, bool(found.new_names), inos, run)
 
@@ -310,6 +365,25 @@ class Round(Staging):
         is_recovered = series is not None and series.recovered_s >= self._began_s
         if is_recovered or self._objects.get(key) != expected:
             raise SnapshotOutdated
+
+    @functools.cached_property
+    def _named(self) -> PathSet:
+        return PathSet(name for found in self._snapshot.values() for name in found.new_names)
+
+    async def _put_or_skip(self, found: Difference) -> None:
+        """Like `_put`, but the round goes on without a small file that nothing relies on."""
+        try:
+            await self._put(found)
+        except KeyRefused:
+            if not is_side_file(found) or may_hold_weights(found.key, found.size):
+                raise
+            if self._named.overlaps(found.key):
+                raise
+            self._has_skipped = True
+        except SnapshotOutdated as error:
+            if isinstance(error.__cause__, FsError):  # another node no longer has this version
+                self._note_gone(found.key)
+            raise
 
     async def _put(self, found: Difference) -> None:
         """Creates or replaces an object, by a copy inside the store if it has the contents already."""
@@ -358,8 +432,8 @@ class Round(Staging):
         self._transfer.stored()
 
     async def _is_overtaken(self, found: Difference) -> bool:
-        """Returns whether a later version of a log was uploaded beside this round, which goes on without it."""
-        if not self._is_directory or self._is_alone or found.checkpoint or not is_log(found.key):
+        """Returns whether a later version of an output was uploaded beside this round, which goes on without it."""
+        if not self._is_directory or self._is_alone or found.checkpoint or not found.is_output:
             return False
         if (claimed := self._publisher.claimed.get(found.key)) is not None:
             await claimed.wait()
@@ -423,6 +497,8 @@ class Round(Staging):
     async def _delete(self, found: Difference) -> None:
         """Deletes an object, unless it is still needed."""
         if self._objects.get(found.key) is None:
+            return
+        if self._has_skipped and not (found.checkpoint or found.key in self._blocking):
             return
         if reason := self._transfer.caller.refusal(found.key) or self._refused_pointer:
             # the objects after a pointer stay with it; uploads go on

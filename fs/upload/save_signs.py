@@ -84,7 +84,7 @@ class SaveSigns:
         names = {group.name if (group := self._book.group_of(key)) else "" for key in keys}
         closed = [found for found in self._pending if found.key not in keys]
         if len(closed) < len(self._pending) and all(found.key.endswith("/") for found in closed):
-            return True  # it was synced
+            return not any(map(self._rhythm.knows, keys))  # it was synced, and is like no save
         if not keys or "" in names:
             return False
         others = [found for found in closed if found.checkpoint not in names]

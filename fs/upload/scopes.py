@@ -4,12 +4,14 @@ Each top-level directory begins as a unit of its own, so that one job's uploads 
 
 Invariants:
 - Units are joined if one process that saves weights writes in them, or a directory moves from one to the other.
+- A unit is also joined with those that have synced files of its user, unless different processes save in both.
 - A key changes its unit only while no round has a snapshot of that.
 """
 
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Container
 
 import trio
@@ -17,9 +19,13 @@ import trio
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
 from fs.checkpoints.writes import SECOND_NS, Kind, WriterId
+from fs.keeper.site import Site
+from fs.metadata.usage import usage_of
+from fs.posix.outputs import is_part_of_save
 from fs.upload.context import TransferContext
 from fs.upload.cuts import Cuts
 from fs.upload.differences import TOP, Differences
+from fs.upload.synced_order import must_precede
 
 RECENT = 32  # changes of a unit, and of a process
 JOINED_S = 3600.0  # after the last save
@@ -33,11 +39,13 @@ class Scopes:
         transfer: TransferContext,
         differences: Differences,
         cuts: Cuts,
+        site: Site,
         is_busy: Callable[[str], bool],
     ) -> None:
         self._transfer = transfer
         self._differences = differences
         self._cuts = cuts
+        self._site = site
         self._is_busy = is_busy
         self._until_s: dict[str, float] = {}
 
@@ -45,7 +53,8 @@ class Scopes:
         """Joins a unit with the others of its run. Returns False if it has to wait for the round of one of them."""
         if self._differences.is_one_unit:
             return True
-        for others, for_s in (self._written_with(unit), JOINED_S), (self._moved_with(unit), 0.0):
+        of_run = self._written_with(unit) | self._synced_with(unit)
+        for others, for_s in (of_run, JOINED_S), (self._moved_with(unit), 0.0):
             units = {unit, *others}
             first = min(units, key=lambda one: (one != TOP, not self._is_busy(one), one))
             if len(units) > 1 and not any(map(self._is_busy, units - {first})):
@@ -83,6 +92,38 @@ class Scopes:
             if any(write.is_data for write in recent):
                 keys.update(write.key for write in recent if write.kind is not Kind.DELETE)
         return {differences.unit_of(key) for key in keys if not is_log(key)}
+
+    def _synced_with(self, unit: str) -> set[str]:
+        differences, transfer = self._differences, self._transfer
+        newest = itertools.islice(reversed(differences.units.get(unit, {}).values()), RECENT)
+        changed = (one.new.attr if one.new else one.old for one in newest if not is_aside(one.key))
+        uids = {file.uid for file in changed if file is not None}
+        synced = [
+            (found.key, found.new.attr)
+            for found in filter(None, map(differences.at, differences.synced))
+            if found.new is not None and found.unit != unit and must_precede(found)
+        ]
+        for writer in self._site.writers():  # they may sync unseen
+            is_apart = differences.unit_of(writer.key) != unit
+            if is_apart and not is_part_of_save(writer.key):
+                attr = transfer.paths.find(writer.key)
+                if attr is not None and usage_of(transfer.index, attr.ino):
+                    synced.append((writer.key, attr))
+        keys = (key for key, attr in synced if attr.uid in uids and not is_aside(key))
+        if not (units := set(map(differences.unit_of, keys))):
+            return units
+        savers = self._savers()
+        own = savers[unit]
+        return {one for one in units if not (own and savers[one] and own.isdisjoint(savers[one]))}
+
+    def _savers(self) -> defaultdict[str, set[WriterId]]:
+        """Returns the processes that have last written weights, by unit."""
+        writers, savers = self._differences.book.writers, defaultdict[str, set[WriterId]](set)
+        for writer in filter(None, map(writers.get, writers.ids())):
+            for write in writer.writes[-RECENT:]:
+                if write.is_data:
+                    savers[self._differences.unit_of(write.key)].add(writer.id)
+        return savers
 
     def _moved_with(self, unit: str) -> set[str]:
         differences, units = self._differences, set()

@@ -39,6 +39,7 @@ from fs.storage.base import (
     ObjectMissing,
     StoreError,
     as_directory,
+    lacks_space,
 )
 from fs.storage.checksums import hash_file
 from fs.threads import for_each, in_slices, run_in_thread
@@ -49,12 +50,14 @@ from fs.upload.cuts import Cuts
 from fs.upload.differences import Difference
 from fs.upload.followers import Followers
 from fs.upload.multipart import CompletedParts, MultipartUpload
+from fs.upload.open_outputs import CutSnapshots, OpenOutputs
 from fs.upload.plan import PathSet, Plan, make_plan
 from fs.upload.running_uploads import NodeQueues, RunningUploads
 from fs.upload.scheduler import Schedule
 from fs.upload.scopes import Scopes
 from fs.upload.store_side import SafeStore
 from fs.upload.switch import SwitchOwner
+from fs.upload.synced_order import deletions_behind, held_behind, must_precede
 
 RETRY_S = 0.1
 LOOK_S = 1.0
@@ -65,6 +68,7 @@ ABANDON_AFTER_NS = 10 * 10**9
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
 BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
 LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the object store has its contents")
+_OPEN = UploadDecision(UploadAction.HOLD, "it is open, and is uploaded at intervals")
 _NAMES_UPLOAD = UploadDecision(UploadAction.HOLD, "it names a file that is being uploaded")
 
 
@@ -80,6 +84,7 @@ class RoundOwner(SwitchOwner, Protocol):
 
     cuts: Cuts
     closed: ClosedVersions
+    outputs: OpenOutputs
     scopes: Scopes
     schedule: Schedule
     safe: SafeStore
@@ -118,6 +123,9 @@ class Staging:
         self._pins: dict[str, Pin] = {}
         self._uploads: dict[str, MultipartUpload] = {}
         self._snapshot: Mapping[str, Difference] = {}
+        self._open = CutSnapshots(publisher.outputs, unit)
+        self._texts: set[str] = set()  # files of other nodes that were read as pointers
+        self._missing: list[Difference] = []  # synced files that the snapshot lacks
         self._is_exact = False  # the snapshot is a cut with a new save, and was not forced
         self._running: frozenset[str] = frozenset()  # checkpoints that it leaves out
         self._staged: set[str] = set()
@@ -131,6 +139,7 @@ class Staging:
         self._to_copy: Counter[tuple[int, int]] = Counter()  # versions that are copied in the store
 
     def _close(self) -> None:
+        self._open.close()
         self._end_sending()
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
@@ -145,14 +154,16 @@ class Staging:
         """
         publisher, self._snapshot = self._publisher, changes
         lost = await self._read_pointers(changes)
-        held = await publisher.decide(self._unit, changes) | lost
+        self._note_lost(lost)
+        held = self._with_outputs(await publisher.decide(self._unit, changes)) | lost
         async for found in in_slices(changes.values()):
             if any(map(beside.overlaps, found.new_names)):
                 held[found.key] = _NAMES_UPLOAD
-            if found.checkpoint in self._running and not found.forced:
+            if found.checkpoint in self._running and not (found.forced or found.is_output):
                 held.setdefault(found.key, BEING_WRITTEN)
         while True:
             large_bytes = self._transfer.sizes.single_put_bytes
+            held = self._held_by_order() | held
             plan = await run_in_thread(make_plan, changes, held, large_bytes)
             lost = await self._prepare(plan.uploads)
             lost = lost or await self._stage_small(plan.uploads)
@@ -174,15 +185,72 @@ class Staging:
                 lost = await self._send_parts(plan.uploads)
             if not lost:
                 return plan
+            self._note_lost(lost)
             if self._is_exact and any(map(self._has_gone_on, lost)):
                 publisher.cuts.note_lost(self._unit)
                 raise SnapshotOutdated  # the rest would be no cut
             held |= lost
 
+    def _with_outputs(self, held: dict[str, UploadDecision]) -> dict[str, UploadDecision]:
+        """Lets the outputs go with any other change, and alone only at their intervals."""
+        outputs, changes, taken = self._publisher.outputs, self._snapshot, self._open.taken
+        keys = outputs.in_rounds.get(self._unit, set())
+        if not (files := list(filter(None, map(changes.get, keys)))):
+            return held
+        apart = {found.key for found in outputs.bulky()} - taken.keys()
+        open_keys = outputs.open_keys()
+        for found in files:
+            is_open = found.key in open_keys and not is_log(found.key)
+            if found.key in apart or (is_open and not outputs.is_due(found)):
+                held.setdefault(found.key, _OPEN)
+        if all(key in held or (is_log(key) and not taken) for key in changes):
+            return held
+        for found in files:
+            is_delayed = found.key in held and held[found.key].action is UploadAction.HOLD
+            is_wanted = found.is_synced or found.key in taken or self._is_directory
+            is_wanted &= found.key not in apart
+            if is_delayed and is_wanted and not self._transfer.caller.refusal(found.key):
+                del held[found.key]
+        return held
+
+    def _note_lost(self, lost: Mapping[str, UploadDecision]) -> None:
+        """Raises SnapshotOutdated if a synced file or an output was lost that the next round can keep."""
+        can_keep = False
+        for key, why in lost.items():
+            found, now = self._snapshot[key], self._transfer.paths.find(key)
+            if found.new is None or not (must_precede(found) or key in self._open.taken):
+                continue
+            has_gone_on = now is None or now.version != found.new.attr.version
+            if why is BEING_WRITTEN or (why is LOST and has_gone_on):
+                is_snapshot = key in self._open.taken
+                can_keep |= self._publisher.outputs.note_lost(key, is_snapshot=is_snapshot)
+                self._missing += [found] if must_precede(found) else []
+        if can_keep:
+            while self._uploads:
+                self._publisher.uploads.pass_on(self._uploads.popitem()[1])
+            raise SnapshotOutdated
+
+    def _held_by_order(self) -> dict[str, UploadDecision]:
+        changes, caller = self._snapshot, self._transfer.caller
+        refused = [
+            changes[key] for key in caller.troubles if key in changes and caller.refusal(key)
+        ]
+        held: dict[str, UploadDecision] = {}
+        missing = [*self._missing, *filter(must_precede, refused)]
+        missing.sort(key=lambda found: -found.since_ns)
+        for first in {found.new.attr.uid: found for found in missing if found.new}.values():
+            held |= held_behind(first, changes.values())
+        if unfit := [one for one in refused if one.size and lacks_space(caller.refusal(one.key))]:
+            has_name = self._transfer.paths.keys
+            gone = (one for one in changes.values() if one.old and not one.new)
+            deleted = (one for one in gone if one.old and not has_name(one.old.ino))
+            held |= deletions_behind(min(unfit, key=lambda found: found.since_ns), deleted)
+        return held
+
     def _has_gone_on(self, key: str) -> bool:
         """Returns whether the job has changed a file of its save since the snapshot."""
         found, now = self._snapshot[key], self._transfer.paths.find(key)
-        if found.new is None or is_log(key):
+        if found.new is None or found.is_output:
             return False
         if now is None or (now.ino, now.version) != (found.new.attr.ino, found.new.attr.version):
             return True
@@ -198,8 +266,9 @@ class Staging:
             async for found in in_slices(uploads)
             if found.new and found.has_new_contents and stat.S_ISREG(found.new.attr.mode)
             if not is_log(found.key)
+            if not found.is_output or self._writer.append_offset(found.key, found.new.attr) is None
         }
-        if len(files) < 2:
+        if len(files) < 2 and not (self._open.taken and len(uploads) > 1):
             return lost
         sent = [key async for key in in_slices(files) if not self._objects.copy_of(files[key])]
         small = [
@@ -212,7 +281,7 @@ class Staging:
         }
         weights = sum(attr.size > SMALL_BYTES for attr in files.values())
         can_mix = weights > 1 or any(self._snapshot[key].old for key in files)
-        if self._is_exact and can_mix and len(medium) <= MAX_STAGED:
+        if ((self._is_exact and can_mix) or self._open.taken) and len(medium) <= MAX_STAGED:
             self._staged = {
                 key
                 for key in medium
@@ -248,6 +317,7 @@ class Staging:
                 if is_tracker(found.key) and (now is None or now.number != found.number):
                     raise SnapshotOutdated  # its checkpoint may be deleted by now
                 changes[found.key] = self._publisher.differences.set_text(found, text)
+                self._texts.add(found.key)
             except SnapshotOutdated:
                 lost[found.key] = LOST
 
@@ -256,6 +326,7 @@ class Staging:
             for found in (changes.values() if self._transfer.remote is not None else ())
             if found.new is not None
             and not found.is_recorded
+            and found.key not in self._texts
             and not found.new.names
             and not found.new.attr.cached
             and found.has_new_contents
@@ -289,6 +360,12 @@ class Staging:
         """Pins a version if this node has it. Returns why it cannot be uploaded, or None."""
         transfer, open_files = self._transfer, self._transfer.open_files
         now, version = transfer.index.attr(attr.ino), self._version_of(attr)
+        if key in self._open.taken:
+            if (snapshot := open_files.pins.snapshots.get(version)) and not snapshot.is_lost:
+                self._pins[key] = snapshot.share()
+                return None
+            if transfer.remote is not None and transfer.remote.has_version(attr):
+                return None
         is_current = (
             now is not None
             and now.version == attr.version
@@ -392,7 +469,8 @@ class Staging:
                 nursery.cancel_scope.cancel()
 
         versions = {(attr.ino, attr.version) for attr in left.values()}
-        remote, elsewhere = transfer.remote, [left[key] for key in left if key not in self._pins]
+        kept = self._pins.keys() | self._open.taken.keys()
+        remote, elsewhere = transfer.remote, [left[key] for key in left if key not in kept]
         holding = remote.holding(elsewhere) if remote and elsewhere else contextlib.nullcontext()
         async with holding, trio.open_nursery() as nursery:
             queues = NodeQueues(nursery, transfer.sizes.uploads)
@@ -431,7 +509,7 @@ class Staging:
             async for found in in_slices(reversed(newest)):
                 key, number = found.key, found.number
                 is_known = key in queued or key in self._snapshot
-                if found.new is None or is_known or has_temporary(key):
+                if found.new is None or is_known or found.is_output or has_temporary(key):
                     continue
                 attr = found.new.attr
                 if (attr.ino, attr.version) not in sent and self._is_large(found):
@@ -474,6 +552,7 @@ class Staging:
             return None
         pin = self._pins.get(found.key)
         if pin is not None and not await self._is_unchanged(pin, upload.ready.digests.whole):
+            self._note_gone(found.key)
             raise SnapshotOutdated
         ready = upload.ready
         if not StoredObject.of_version(found.key, upload.attr).has_attributes_of(new.attr):
@@ -481,6 +560,12 @@ class Staging:
                 is_resumed=True
             )  # it began before this round, and before a chmod
         return ready
+
+    def _note_gone(self, key: str) -> None:
+        """Lets the next round keep a version of a file that has changed too early for this one."""
+        found = self._snapshot.get(key)
+        if key in self._open.taken or (found is not None and must_precede(found)):
+            self._publisher.outputs.note_lost(key, is_snapshot=key in self._open.taken)
 
     async def _is_unchanged(self, pin: Pin, whole: bytes) -> bool:
         """Returns whether writers that have the file open, or mapped, left the contents as they were sent."""

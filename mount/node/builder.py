@@ -22,6 +22,7 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> N
     cycles = Cycles()
     node = Node(resources, access, cycles)
     cycles.vfs.bind(node.vfs)
+    cycles.snapshots.bind(node.vfs.snapshots)
     cycles.on_name_removed.bind(node.vfs.on_name_removed)
     cycles.cache_owner.bind(node.copies)
     cycles.scrub_owner.bind(node.copies)

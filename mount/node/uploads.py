@@ -70,6 +70,7 @@ class Uploads:
             MultipartTable(core.index),
             claim.store,
             StoreCaller(trio.CapacityLimiter(settings.transfers)),
+            cycles.snapshots.stand_in(),
             resources.fault,
             sizes,
             stored=cache.manager.evictor.wake,

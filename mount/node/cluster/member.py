@@ -82,7 +82,13 @@ class ClusterMember:
             orders = FileOrders(self.node, peers, transfer.caller, names.background.start_soon)
             cycles.remote_files.bind(
                 RemoteCopies(
-                    transfer, peers, replicas.locations, replicas.site, names.membership, orders
+                    transfer,
+                    peers,
+                    replicas.locations,
+                    replicas.site,
+                    names.membership,
+                    orders,
+                    names.metadata,
                 )
             )
 

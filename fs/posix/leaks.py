@@ -1,0 +1,67 @@
+"""Finds the saves whose writers never close them, as DeepSpeed's does not.
+
+Invariant: a file counts as finished only if it rests, and its format or a later marker shows that it is whole. A
+further change makes it an open file again (fs.posix.writing).
+"""
+
+from __future__ import annotations
+
+import os
+
+import trio
+
+from fs.cache.open_files import OpenFiles
+from fs.checkpoints.frameworks import FINAL_MARKERS
+from fs.checkpoints.names import has_weights_suffix, recognise
+from fs.checkpoints.pointers import is_tracker
+from fs.metadata.catalog import Catalog
+from fs.metadata.database import Index
+from fs.metadata.usage import Usage, usage_of
+from fs.posix.outputs import REST_S, SLOW_SAVE_S, Shape
+from fs.posix.written_files import WrittenFiles
+from fs.types import Attr
+
+MAX_ENTRIES = 4096  # of a directory
+
+
+class LeakedSaves:
+    def __init__(
+        self, index: Index, open_files: OpenFiles, catalog: Catalog, written: WrittenFiles
+    ) -> None:
+        self._index = index
+        self._open_files = open_files
+        self._catalog = catalog
+        self._written = written
+
+    async def is_whole(self, attr: Attr) -> bool:
+        """Returns whether an open file is a finished part of a save. Raises OSError."""
+        ino, open_files, now_s = attr.ino, self._open_files, trio.current_time()
+        file = self._written.look_at(attr)
+        if now_s < file.changed_s + REST_S or file.stamp.size <= file.kept_bytes:
+            return False  # an edit in place looks whole all the time
+        if ino in open_files.logs or open_files.may_be_mapped(ino) or open_files.has_holes(ino):
+            return False
+        if (shape := await self._written.shape_of(attr)) is Shape.SEALED:
+            return True
+        key = self._written.key_of(ino)
+        if shape is Shape.UNSEALED and not key.endswith(".distcp"):
+            return False
+        if now_s < max(file.changed_s, file.searched_s) + SLOW_SAVE_S:
+            return False
+        file.searched_s = now_s
+        if Usage.OUTPUT in usage_of(self._index, ino):
+            return False
+        is_saved = has_weights_suffix(key) or recognise(key) is not None
+        return is_saved and await self._has_later_marker(ino, file.stamp.mtime_ns)
+
+    async def _has_later_marker(self, ino: int, written_ns: int) -> bool:
+        for number, _ in self._index.names(ino)[:1]:
+            beside = self._index.node_ids.node(number)
+            for directory in {beside, self._index.parent(beside)}:
+                for entry in await self._catalog.entries(directory, 0, MAX_ENTRIES):
+                    name = os.fsdecode(entry.name)
+                    is_marker = directory == beside and FINAL_MARKERS.fullmatch(name)
+                    is_later = entry.attr.ino != ino and entry.attr.mtime_ns >= written_ns
+                    if is_later and (is_marker or is_tracker(name)):
+                        return True
+        return False

@@ -1,0 +1,86 @@
+"""Tells the *outputs* of a job, which go on beside its saves, from files that may be half of a save. Pure.
+
+Invariant: this only decides when bytes that no program has synced are stored, and whether an open file delays a cut.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from fs.checkpoints import formats
+from fs.checkpoints.names import has_weights_suffix, is_staged, recognise
+from fs.checkpoints.saves import PATIENCE_NS
+
+FLUSH_S = 15.0  # from a change of an open file to its version
+REST_S = 3.0
+SLOW_SAVE_S = 30.0
+SAVE_BYTES_PER_S = 32 << 20  # a save into RAM is faster
+TEXT_BYTES = 4096
+_SEALED = formats.TORCH, formats.OLD_TORCH, formats.ZIP, formats.SAFETENSORS
+
+
+class Shape(enum.Enum):
+    """What the bytes of a file show."""
+
+    UNKNOWN = enum.auto()
+    TEXT = enum.auto()
+    DATABASE = enum.auto()
+    WHOLE = enum.auto()  # HDF5, an array or a pickle, to which a program may add more
+    SEALED = enum.auto()  # complete, in a format that is written once
+    UNSEALED = enum.auto()  # the beginning of such a file
+
+
+def shape_of(name: str, size: int, read: formats.Read) -> Shape:
+    start = read(0, TEXT_BYTES)
+    if start.startswith(b"SQLite format 3\0"):
+        return Shape.DATABASE
+    named = formats.examine(name, size, read)
+    is_whole = named is not None and named.is_checked and not named.problem
+    if (nameless := formats.examine("", size, read)) is not None and nameless.kind in _SEALED:
+        return Shape.SEALED if is_whole and named and named.kind in _SEALED else Shape.UNSEALED
+    if is_whole:
+        return Shape.WHOLE
+    return Shape.TEXT if named is None and b"\n" in start and b"\0" not in start else Shape.UNKNOWN
+
+
+class Conduct(NamedTuple):
+    """What the writers of a file have done since they opened or emptied it."""
+
+    key: str
+    size: int
+    shape: Shape = Shape.UNKNOWN
+    kept_bytes: int = 0  # that it had at its open
+    replaced_bytes: int = 0  # that a truncation has removed
+    versions: int = 0  # with new bytes
+    busy_s: float = 0.0  # from its first change to its last
+    rest_s: float = 0.0  # since its last change
+
+
+def is_part_of_save(key: str) -> bool:
+    return is_staged(key) or recognise(key) is not None
+
+
+def is_output(file: Conduct) -> bool:
+    """Returns whether a file that has changed is known to be no part of a running save."""
+    patience_s, is_part = PATIENCE_NS / 1e9, is_part_of_save(file.key)
+    if file.shape in (Shape.SEALED, Shape.UNSEALED):
+        return False
+    if file.busy_s >= patience_s or (file.shape is Shape.DATABASE and not is_part):
+        return True
+    if file.versions > 2 and file.busy_s >= (SLOW_SAVE_S if is_part else REST_S):
+        return True  # tokens.bin is synced after each batch
+
+    age_s = file.busy_s + file.rest_s
+    is_fast = file.size - file.kept_bytes > SAVE_BYTES_PER_S * max(file.busy_s, 1.0)
+    if age_s < FLUSH_S or (is_fast and file.rest_s < SLOW_SAVE_S):
+        return False
+    if file.shape is Shape.WHOLE and file.size > file.kept_bytes and not is_part:
+        return True  # h5py has flushed frames.h5
+    if file.size <= file.replaced_bytes:
+        # A restart writes log.lammps anew. Half of state.dat must not replace the whole.
+        return file.shape is Shape.TEXT and file.busy_s >= REST_S
+    if is_part or has_weights_suffix(file.key):
+        is_new = not (file.replaced_bytes or file.kept_bytes)
+        return file.busy_s >= SLOW_SAVE_S or (is_new and age_s >= patience_s)
+    return not file.replaced_bytes or file.busy_s >= REST_S

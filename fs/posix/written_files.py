@@ -1,0 +1,253 @@
+"""Follows how programs write their files, and records the result in the inodes (fs.metadata.usage).
+
+Invariants:
+- The usage of a file is recorded before the version to which it applies.
+- Passthrough hides writes and msync(2). So sizes, times and checksums tell what has happened, in every lane.
+- A save that is written, synced and closed in one go is not read here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+from collections import OrderedDict
+from dataclasses import dataclass
+
+import trio
+
+from fs.cache.open_files import OpenFiles, Stamp
+from fs.checkpoints.names import is_log
+from fs.errors import FsError
+from fs.metadata.catalog import Catalog
+from fs.metadata.database import Index
+from fs.metadata.object_table import ObjectTable
+from fs.metadata.paths import ObjectKeys
+from fs.metadata.sidecars import database_of
+from fs.metadata.usage import USAGE_XATTR, Usage, usage_of
+from fs.posix.outputs import FLUSH_S, Conduct, Shape, is_output, is_part_of_save, shape_of
+from fs.storage.checksums import digest, hash_file
+from fs.threads import run_in_thread
+from fs.types import Attr, Op
+
+MAX_CLOSED = 4096
+EDGE_BYTES = 4096
+HASHED_BYTES_PER_S = 128 << 20  # of one file, on average
+
+
+@dataclass(slots=True)
+class WrittenFile:
+    """See fs.posix.outputs.Conduct. *is_edited*: bytes of an earlier version were overwritten."""
+
+    stamp: Stamp
+    kept_bytes: int = 0
+    replaced_bytes: int = 0
+    versions: int = 0
+    first_s: float = math.inf
+    changed_s: float = math.inf
+    is_emptied: bool = False  # and has had no version since
+    is_edited: bool = False
+    has_grown: bool = True  # with its last change
+    shape: Shape | None = None
+    edges: tuple[Stamp, bytes] | None = None  # a checksum of its first and last bytes
+    checksum: bytes = b""  # of all bytes, at the last search for stores
+    hashed_s: float = 0.0
+    searched_s: float = -math.inf  # for the marker of its save
+
+
+class WrittenFiles:
+    """The files that are open for writing, and some that were."""
+
+    def __init__(self, index: Index, open_files: OpenFiles, catalog: Catalog) -> None:
+        self._index = index
+        self._open_files = open_files
+        self._arena = open_files.arena
+        self._catalog = catalog
+        self._objects = ObjectTable(index)
+        self._files: OrderedDict[int, WrittenFile] = OrderedDict()
+
+    def of(self, attr: Attr) -> WrittenFile:
+        if (file := self._files.get(attr.ino)) is None:  # it was opened under an earlier worker
+            file = self._files[attr.ino] = WrittenFile(Stamp(attr.size, attr.mtime_ns), attr.size)
+            if not attr.size and attr.version:
+                sizes = (found.size for found in self._objects.of(attr.ino))
+                file.replaced_bytes, file.is_emptied = max(sizes, default=0), True
+        self._files.move_to_end(attr.ino)
+        return file
+
+    def key_of(self, ino: int) -> str:
+        """Returns a name of a file; "" if it was deleted, or another node has replaced it."""
+        return next(iter(ObjectKeys(self._index).keys(ino)), "")
+
+    def note_open(self, attr: Attr) -> None:
+        """Notes a writer, before the open files count it. A file that grows with each open keeps its history."""
+        before, stamp = self._files.get(attr.ino), Stamp(attr.size, attr.mtime_ns)
+        if self._open_files.count_writers(attr.ino):
+            return
+        if before is None or before.stamp != stamp or attr.size <= before.kept_bytes:
+            self._files[attr.ino] = WrittenFile(stamp)
+        file = self.of(attr)
+        file.kept_bytes, file.replaced_bytes = attr.size, 0
+        if len(self._files) > MAX_CLOSED and not self._open_files.is_open(next(iter(self._files))):
+            self._files.popitem(last=False)
+
+    def note_emptied(self, before: Attr) -> None:
+        """Notes that a file is about to be truncated to no bytes."""
+        if (file := self._files.get(before.ino)) is not None:
+            replaced_bytes = max(before.size, file.replaced_bytes)
+            self._files[before.ino] = WrittenFile(
+                Stamp(0, 0), replaced_bytes=replaced_bytes, is_emptied=True
+            )
+
+    # usage
+
+    async def before_version(self, attr: Attr, *, is_sync: bool) -> None:
+        """Records the usage of a file that a program closes or syncs. Raises FsError."""
+        open_files, usage = self._open_files, usage_of(self._index, attr.ino)
+        if is_sync and (attr.ino in self._files or not self._is_stored(attr)):
+            usage |= Usage.SYNCED
+        is_written = open_files.has_writers(attr.ino) and attr.ino not in open_files.logs
+        if is_written and (is_sync or open_files.has_unsaved_bytes(attr)):
+            file = self.look_at(attr)
+            if is_sync and open_files.may_hide_stores(attr.ino):
+                _note_change(file)
+            if file.is_emptied:
+                usage &= ~Usage.OUTPUT
+            if file.first_s < math.inf or file.is_emptied:
+                usage = usage | Usage.CONTINUED if file.kept_bytes else usage & ~Usage.CONTINUED
+            file.versions += 1
+            file.is_emptied &= not file.stamp.size
+            if file.versions > 2 and Usage.OUTPUT not in usage and await self._is_output(attr):
+                usage |= Usage.OUTPUT
+        await self._record(attr.ino, usage)
+
+    def _is_stored(self, attr: Attr) -> bool:
+        return self._objects.is_durable(attr.ino, attr.version)
+
+    async def review(self, attr: Attr) -> bool:
+        """Looks at an open file that is no log. Returns whether it is an output. Raises OSError."""
+        file, now_s = self.look_at(attr), trio.current_time()
+        file.hashed_s = file.hashed_s or now_s
+        if now_s > file.hashed_s + max(FLUSH_S, attr.size / HASHED_BYTES_PER_S):
+            await self.find_stores(attr)
+        was_output = Usage.OUTPUT in usage_of(self._index, attr.ino) and not file.is_emptied
+        if is_known := was_output or await self._is_output(attr):
+            await self.only_grows(attr)
+            is_known = self._files.get(attr.ino) is file
+            file.is_emptied = False
+        usage = usage_of(self._index, attr.ino) & ~Usage.OUTPUT
+        await self._record(attr.ino, usage | Usage.OUTPUT if is_known else usage)
+        return is_known
+
+    async def note_synced(self, ino: int) -> None:
+        await self._record(ino, usage_of(self._index, ino) | Usage.SYNCED)
+
+    async def _record(self, ino: int, usage: Usage) -> None:
+        attr = self._index.current_attr(ino)
+        if attr is None or usage == usage_of(self._index, attr.ino):
+            return
+        try:
+            value, op = bytes([usage]), Op(0, 0)
+            await self._catalog.set_xattr(attr.ino, USAGE_XATTR, value, attr.ctime_ns, op)
+        except FsError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.ENOENT, errno.ESTALE):
+                raise
+
+    async def _is_output(self, attr: Attr) -> bool:
+        file, key = self.of(attr), self.key_of(attr.ino)
+        if not key or file.first_s == math.inf or attr.ino in self._open_files.shared_memory:
+            return False
+        rest_s = trio.current_time() - file.changed_s
+        conduct = Conduct(
+            key, file.stamp.size, Shape.DATABASE, file.kept_bytes, file.replaced_bytes,
+            file.versions, file.changed_s - file.first_s, rest_s,
+        )  # fmt: skip
+        if database_of(os.fsencode(key)) or is_log(key):
+            return is_output(conduct)
+        if not file.versions and conduct.busy_s + rest_s < FLUSH_S:
+            return False
+        return is_output(conduct._replace(shape=await self.shape_of(attr)))
+
+    # contents
+
+    def look_at(self, attr: Attr) -> WrittenFile:
+        """Notes whether an open file has been written to since the last call."""
+        file, stamp = self.of(attr), self._open_files.stamp(attr.ino)
+        if stamp is not None and stamp.size and stamp != file.stamp:
+            file.stamp = stamp
+            _note_change(file)
+        return file
+
+    async def shape_of(self, attr: Attr) -> Shape:
+        file, name = self.look_at(attr), self.key_of(attr.ino).rpartition("/")[2]
+        if file.shape is not None:
+            return file.shape
+        stamp, shape = file.stamp, Shape.UNKNOWN
+        with contextlib.suppress(OSError), self._arena.opened(attr.ino, os.O_RDONLY) as fd:
+            shape = await run_in_thread(
+                shape_of, name, stamp.size, lambda offset, count: os.pread(fd, count, offset)
+            )
+        if self._open_files.has_holes(attr.ino):  # it has got its size in advance
+            shape = {Shape.SEALED: Shape.UNSEALED, Shape.WHOLE: Shape.UNKNOWN}.get(shape, shape)
+        if self.look_at(attr).stamp == stamp:
+            file.shape = shape
+        return shape
+
+    async def only_grows(self, attr: Attr) -> bool:
+        """Returns whether the writers of a file have not been seen to seek back. Raises OSError.
+
+        Formats that are edited have a header or a trailer. The checksums of an upload find all other edits.
+        """
+        file = self.look_at(attr)
+        before, stamp = file.edges, file.stamp
+        if file.is_edited or (before is not None and before[0] == stamp):
+            return not file.is_edited
+        sizes = stamp.size, before[0].size if before else 0
+        with self._arena.opened(attr.ino, os.O_RDONLY) as fd:
+            now, then = await run_in_thread(lambda: [_edges(fd, size) for size in sizes])
+        if before is not None and before[0].size <= stamp.size:
+            # a running write(2) has changed the time, but not yet the size
+            had_grown, file.has_grown = file.has_grown, before[0].size < stamp.size
+            file.is_edited |= then != before[1] or not (had_grown or file.has_grown)
+        file.edges = stamp, now
+        return not file.is_edited
+
+    def may_have_stores(self, ino: int) -> bool:
+        """Returns whether a mapping may change and sync a file unseen. A mapped checkpoint waits for its close."""
+        return self._open_files.may_hide_stores(ino) and not is_part_of_save(self.key_of(ino))
+
+    async def find_stores(self, attr: Attr) -> None:
+        """Notes a change if a mapping has made one. Raises OSError."""
+        file, open_files = self.look_at(attr), self._open_files
+        file.hashed_s, stamp = trio.current_time(), file.stamp
+        is_unsaved = open_files.has_unsaved_bytes(attr) and not file.checksum
+        if not self.may_have_stores(attr.ino) or attr.ino in open_files.shared_memory:
+            return
+        if not stamp.size or (is_unsaved and file.hashed_s - file.changed_s < FLUSH_S / 2):
+            return  # it needs a version anyway
+        try:
+            with self._arena.opened(attr.ino, os.O_RDONLY) as fd:
+                digests, _ = await run_in_thread(hash_file, fd, stamp.size)
+        except EOFError:
+            return
+        if self.look_at(attr) is not file or file.stamp != stamp:
+            return
+        stored = None if is_unsaved else self._objects.digests(attr.ino, attr.version)
+        before, file.checksum = file.checksum or (stored and stored.whole), digests.whole
+        if before != digests.whole:
+            open_files.note_change(attr.ino)
+            if before:
+                _note_change(file)
+                file.checksum, file.is_edited = digests.whole, True
+                await self.note_synced(attr.ino)
+
+
+def _note_change(file: WrittenFile) -> None:
+    file.changed_s, file.shape, file.checksum = trio.current_time(), None, b""
+    file.first_s = min(file.first_s, file.changed_s)
+
+
+def _edges(fd: int, size: int) -> bytes:
+    count = min(size, EDGE_BYTES)
+    return digest(os.pread(fd, count, 0) + os.pread(fd, count, size - count))
