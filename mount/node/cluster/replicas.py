@@ -51,6 +51,7 @@ from replicator.transport.link import Link
 from replicator.transport.part_upload import PartSender
 from replicator.transport.peer_client import PeerClient
 from replicator.uploads.file_uploader import FileUploader
+from replicator.uploads.remote_snapshots import execute_order
 
 MIN_SENDERS = 16  # threads, some of which wait for slow clients
 PROBE_S = 2.0  # for a node without a lease to answer
@@ -145,6 +146,8 @@ class ClusterReplicas:
                     return self.hold_server.answer(question)
                 case messages.CopyEarly():
                     return self.early_copies.answer(question)
+                case messages.SnapshotOrder():
+                    return await execute_order(cycles.snapshots.stand_in(), question)
                 case messages.Poll():
                     if uploader is None:
                         raise messages.Refused("this node has no object store", retry=True)
