@@ -248,7 +248,12 @@ def persist(
 
     Example: ckptfs persist /fsx/me/run/step_100 --wait
     """
-    changes = sum(ask_about(path, PersistRequest()).changes for path in _with_link_targets(paths))
+    # a job that runs directly on its directory has nothing to upload
+    is_job = "CKPTFS_DIR" in os.environ
+    mounted = tuple(
+        path for path in paths if not (is_job and os.path.lexists(path) and plain_store(path))
+    )
+    changes = sum(ask_about(path, PersistRequest()).changes for path in _with_link_targets(mounted))
     status = 0
     if and_wait:
         status = wait_for(paths, "durable", timeout_s, quiet=quiet, as_json=False)

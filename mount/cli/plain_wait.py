@@ -24,6 +24,7 @@ from mount.cli.plain.places import stores_below
 from mount.cli.plain.store import PlainStore
 from mount.protocol.answers import MAX_LISTED, UnsavedReport, WaitAnswer
 from mount.protocol.errors import Denied, NoSuchFile
+from mount.system.descriptors import written_files
 from mount.system.exit_status import EXIT_CANNOT_TELL
 
 MIN_WAIT_S = 20.0  # for the job's first answer, even if the timeout is shorter
@@ -102,6 +103,8 @@ def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
         and _may_be_unfinished(store, relative)
     ):
         return [UnsavedReport(key, 0, 0, "incomplete", "a job without a mount may still write it")]
+    if "CKPTFS_DIR" in os.environ and _is_written_here(os.path.realpath(path)):
+        return [UnsavedReport(key, 0, 0, "writing", "a process on this node is writing it")]
     state = "ended" if job.state == "unknown" and store.was_never_mounted() else job.state
     if state == "unknown":
         # NFS can fail the read of a claim that is just being renewed
@@ -132,6 +135,14 @@ def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
         return _unconfirmed(key, "it is not in the directory yet")
     problem = _problem_of(store, relative)
     return [UnsavedReport(key, 0, 0, "incomplete", problem)] if problem else []
+
+
+def _is_written_here(real: str) -> bool:
+    """Returns whether a file is open, or weights in a directory. A job's other outputs stay open until its end."""
+    files = written_files(filter(str.isdigit, os.listdir("/proc")), real)
+    return any(
+        has_weights_suffix(file.path) or (file.path == real and not is_log(real)) for file in files
+    )
 
 
 def _may_be_unfinished(store: PlainStore, relative: str) -> bool:

@@ -55,6 +55,8 @@ def holds_data(path: str, entry: FileReport) -> bool:
     """Returns whether a file is named like weights, or is large and of no kind that people read."""
     if entry.kind != "file" or is_log(path) or _is_staged(path):
         return False
+    if re.match(r"\..+\.conflict-", posixpath.basename(path)):
+        return False
     if entry.size_bytes > SMALL_BYTES and path.endswith((".txt", ".json")):
         return _STATE.search(posixpath.basename(path)) is not None  # LightGBM and XGBoost save text
     if _NO_STATE.search(path):

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import shutil
 import stat
 import threading
@@ -23,11 +22,11 @@ from fs.storage.directory.attributes import is_plain
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
 from mount.cli.output import say_error
+from mount.system.descriptors import written_files
 from mount.system.exit_status import EXIT_NOT_DURABLE
 
 POLL_S = 0.5
 MAX_FILES = 64
-_FLAGS = re.compile(rb"flags:\s+(\d+)")
 
 
 class ReplacedFiles:
@@ -74,20 +73,12 @@ class ReplacedFiles:
 
     def _watch(self) -> None:
         while not self._stop.wait(POLL_S) and len(self._replaced) < MAX_FILES:
-            for pid in _descendants(str(os.getpid())):
-                with contextlib.suppress(OSError):
-                    for fd in os.listdir(f"/proc/{pid}/fd"):
-                        with contextlib.suppress(OSError, StoreError):
-                            self._examine(pid, fd)
+            for file in written_files(_descendants(str(os.getpid())), self._directory):
+                if file.flags & (os.O_ACCMODE | os.O_APPEND) == os.O_RDWR:
+                    with contextlib.suppress(OSError, StoreError):
+                        self._examine(file.link, file.path[len(self._directory) + 1 :])
 
-    def _examine(self, pid: str, fd: str) -> None:
-        link = f"/proc/{pid}/fd/{fd}"
-        if not (path := os.readlink(link)).startswith(self._directory + "/"):
-            return
-        flags = _FLAGS.search(Path(f"/proc/{pid}/fdinfo/{fd}").read_bytes())
-        if not flags or int(flags[1], 8) & (os.O_ACCMODE | os.O_APPEND) != os.O_RDWR:
-            return
-        path = path.removesuffix(" (deleted)")[len(self._directory) + 1 :]
+    def _examine(self, link: str, path: str) -> None:
         key = "/".join(map(key_part, os.fsencode(path).split(b"/")))
         is_stale = False
         try:

@@ -30,6 +30,10 @@ OWN_CONTAINERS = (
     "each task has a container of its own, so a task that crashes inside a save may go unnoticed, and its job may not "
     "resume; put `ckptfs run` before the command that starts the container"
 )
+END_TOGETHER = (
+    "waiting for the other tasks on this node, because all end `ckptfs run` together; if they need a later command of "
+    "a task that has ended, put both commands into one `ckptfs run`"
+)
 
 
 class TaskCommands:
@@ -60,6 +64,7 @@ class TaskCommands:
             self._fds["tether"] = tether_fd
         self._may_warn = mount.uploads and (team is None or team.meeting.is_first)
         self._is_stopping = False
+        self._tell_at_s: float | None = None
         self._early: EarlyExit | None = None
         self._failed: list[NodeTask] = []
         self.signalled_s = self.left_s = -math.inf
@@ -88,6 +93,7 @@ class TaskCommands:
             self._open.close()
             return group.status
         self._release_failed()
+        self._tell_of_waiting_tasks()
         group.await_news(min(timeout_s, LOOK_S))
         return None
 
@@ -109,6 +115,16 @@ class TaskCommands:
                     arena = bytes(self._mount.run.arena)
                     order = Start(bytes(path), directory, path.stat().st_dev, list(fds), arena)
                     self._group.start(task, order, fds.values())
+
+    def _tell_of_waiting_tasks(self) -> None:
+        """A script hangs if the running commands wait for the next command of such a task."""
+        if not (self._running() and any(task.status == 0 for task in self._group.tasks)):
+            return
+        if self._tell_at_s is None:
+            self._tell_at_s = time.monotonic() + ARRIVAL_S
+        elif time.monotonic() > self._tell_at_s:
+            self._tell_at_s = math.inf
+            say_error(END_TOGETHER)
 
     def _release_failed(self) -> None:
         """Takes the next step towards the exit of the tasks whose commands have failed."""

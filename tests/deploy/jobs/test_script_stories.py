@@ -56,7 +56,6 @@ def test_first_job_without_a_mount_can_ask_for_its_checkpoints(site):
     assert "none: 1" in task.succeeds()
 
 
-@known("persist needs a mount")
 def test_job_without_a_mount_can_call_persist(site):
     in_batch_script(site, "save 1; ckptfs persist step_1").succeeds()
 
@@ -69,11 +68,16 @@ def test_login_node_waits_for_the_file_of_a_job_without_a_mount(site):
     assert {"confirmed", "pending"} <= {*output.splitlines()} and "is running without" in output
 
 
-@known("a job without a mount does not report its open files")
 def test_wait_sees_the_open_file_of_a_job_without_a_mount(site):
     srun(site, 2, "a", "true")[0].succeeds()
     script = "exec 5> weights; echo half >&5; ckptfs wait weights --timeout 0 || echo pending"
     assert "pending" in in_batch_script(site, script).succeeds()
+
+
+def test_task_that_waits_for_the_others_says_so(site):
+    first, _ = start_all(site, "aa", ["true", "await end"])
+    wait_until(lambda: "waiting for the other tasks" in first.whole_output, "the notice")
+    finish(site, *site.tasks)
 
 
 @known("the tasks of a node end each `ckptfs run` together")
