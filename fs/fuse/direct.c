@@ -343,6 +343,19 @@ ssize_t pwritev2(int fd, const struct iovec *parts, int count, off_t at, int fla
 }
 __typeof__(pwritev2) pwritev64v2 __attribute__((alias("pwritev2")));
 
+/* With O_APPEND, the kernel takes the offset from its size, also in the writes of stdio and of other threads. */
+NEXT(fcntl);
+int fcntl(int fd, int command, ...) {
+    __builtin_va_list rest;
+    __builtin_va_start(rest, command);
+    long argument = __builtin_va_arg(rest, long);
+    __builtin_va_end(rest);
+    int64_t size;
+    if (command == F_SETFL && argument & O_APPEND && may_be_ours(fd) && node_of(fd, &size))
+        syscall(SYS_fstat, fd, &(struct stat){0});
+    return next_fcntl ? next_fcntl(fd, command, argument) : syscall(SYS_fcntl, fd, command, argument);
+}
+
 /* glibc's stdio calls the kernel by itself (numpy's tofile and fromfile). Returns how many bytes went past its buffer,
  * or -1 if the buffer could not be written: its bytes are lost then. */
 static ssize_t stream(FILE *file, enum use use, char *data, size_t size) {
@@ -419,6 +432,7 @@ void *mmap(void *address, size_t size, int access, int flags, int fd, off_t at) 
 ALIAS(pread);
 ALIAS(pwrite);
 ALIAS(mmap);
+ALIAS(fcntl);
 
 static struct slot *map_table(const char *name, int flags, int access) {
     struct stat status;
@@ -447,6 +461,7 @@ __attribute__((constructor)) static void start(void) {
     int error = errno;
 #define FIND(name) next_##name = dlsym(RTLD_NEXT, #name)
     FIND(read), FIND(write), FIND(pread), FIND(pwrite), FIND(readv), FIND(writev), FIND(fread), FIND(fwrite), FIND(mmap);
+    FIND(fcntl);
     if (!(FIND(pwritev2))) dlerror(); /* before glibc 2.26 */
     ckptfs_direct_attach(getenv("_CKPTFS_ARENA"));
     errno = error;

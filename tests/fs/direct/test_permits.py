@@ -81,12 +81,10 @@ def test_append_past_the_library_keeps_the_direct_bytes(direct, path):
     assert path.read_bytes() == FIRST + DATA
 
 
-@pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="the kernel computes it from an old size")
 def test_append_past_the_library_leaves_the_offset_at_the_end(direct, path):
     with opened(path) as fd:
         direct.write(fd, FIRST)
-        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+        direct.call("fcntl64", fd, fcntl.F_SETFL, os.O_APPEND)
         os.write(fd, b"end")
         assert os.lseek(fd, 0, os.SEEK_CUR) == MIB + 3
 
