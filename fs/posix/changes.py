@@ -25,7 +25,7 @@ from xxhash import xxh3_64_digest
 
 from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
-from fs.posix.slices import Ranges, Step, StepKind, copy_sparse, read, store_of
+from fs.posix.slices import WORD_BYTES, Ranges, Step, StepKind, copy_sparse, read, store_of
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, Attr
 
@@ -204,8 +204,12 @@ class Changes:
         return ino in self._files and self._files[ino].emptied > self._files[ino].published
 
     def has_gaps(self, attr: Attr) -> bool:
-        """Returns whether the writers of a file have left parts of it out. With passthrough, only holes show that."""
+        """Returns whether writers have left parts of a file out. With passthrough, holes and zeros show that."""
         if not (self.sees_writes(attr.ino) and self.is_emptied(attr.ino)):
+            if self.is_emptied(attr.ino) and not self._arena.is_on_disk(attr.ino):
+                with contextlib.suppress(OSError):  # a gap within one page leaves no hole
+                    if self._arena.read(attr.ino, WORD_BYTES) == bytes(WORD_BYTES):
+                        return True
             return 0 < attr.blocks * BLOCK_BYTES < attr.size
         file = self._files[attr.ino]
         with self._lock:

@@ -109,6 +109,18 @@ def differences(base_fd: int, fd: int) -> Iterator[Step]:
             yield store_of(offset + start, old[start:stop], new[start:stop])
 
 
+def merge_last_slice(edit_fd: int, target_fd: int) -> bool:
+    """Like `merge`, for a file that was emptied and written unseen. All after its leading zeros counts as written."""
+    size = start = os.fstat(edit_fd).st_size
+    if size == os.fstat(target_fd).st_size:
+        raise Conflict("it was emptied and written with passthrough")  # two whole saves
+    for offset, length in _chunks(0, size):
+        if (data := read(edit_fd, offset, length)) != bytes(length):
+            start = offset + length - len(data.lstrip(b"\0"))
+            break
+    return merge([Step(StepKind.EMPTY), Step(StepKind.WRITE, start, size)], edit_fd, target_fd)
+
+
 def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None = None) -> bool:
     """Applies an edit to a copy of the newest version. Returns whether that has changed. Raises Conflict, OSError.
 

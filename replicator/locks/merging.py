@@ -29,7 +29,15 @@ from fs.metadata.catalog import EditOvertaken, EditRefused
 from fs.metadata.paths import ObjectKeys
 from fs.posix.changes import decode
 from fs.posix.lock_rights import Need, Right, Rights
-from fs.posix.slices import Conflict, OutdatedRewrite, copy_range, copy_sparse, is_equal, merge
+from fs.posix.slices import (
+    Conflict,
+    OutdatedRewrite,
+    copy_range,
+    copy_sparse,
+    is_equal,
+    merge,
+    merge_last_slice,
+)
 from fs.posix.vfs import Vfs
 from fs.storage.checksums import hash_file
 from fs.syscalls import memfd_create
@@ -232,6 +240,8 @@ class Merger:
                 tail = base.size, edit.size, newest.size - base.size
                 return await run_in_thread(copy_range, edit_fd, target_fd, *tail)
             try:
+                if self._changes.is_emptied(node) and not self._changes.sees_writes(node):
+                    return await run_in_thread(merge_last_slice, edit_fd, target_fd)
                 with self._contents_of(base) as base_fd:
                     return await run_in_thread(
                         lambda: merge(decode(steps), edit_fd, target_fd, base_fd)
@@ -256,8 +266,6 @@ class Merger:
         with self._changes.base(base.ino) as fd:
             if self._changes.sees_writes(base.ino):
                 yield None
-            elif self._changes.is_emptied(base.ino):
-                raise Conflict("it was emptied and written with passthrough")
             elif fd is not None:
                 yield fd
             elif not base.size:

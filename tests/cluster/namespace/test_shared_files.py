@@ -380,9 +380,7 @@ def test_a_truncating_writer_replaces_the_whole_file(paths, order):
     "lane",
     [
         "plain",
-        pytest.param(
-            "auto", marks=[pytest.mark.long, pytest.mark.xfail(reason="passthrough hides the gaps")]
-        ),
+        pytest.param("auto", marks=pytest.mark.long),
     ],
 )
 def test_ranks_that_all_empty_a_file_keep_their_slices(nodes, lane):
@@ -405,6 +403,16 @@ def test_two_whole_saves_with_gaps_are_not_blended(nodes):
         os.pwrite(fd, letter, offset)
         os.close(fd)
     assert paths[0].read_bytes() == b"b\0\0b"
+
+
+def test_a_slice_that_a_truncation_displaces_is_kept(paths):
+    paths[1].write_bytes(b"oo")
+    with open(paths[1], "wb", 0) as creator:
+        creator.truncate(2)
+        with open(paths[0], "r+b") as other:
+            os.pwrite(other.fileno(), b"b", 1)
+        creator.write(b"a")
+    assert aside(paths[2]) == [b"ob"]
 
 
 @pytest.mark.xfail(reason="other nodes see a truncation only after a close or fsync")
