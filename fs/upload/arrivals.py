@@ -89,6 +89,7 @@ class Arrivals:
         self._transfer = publisher.transfer
         self._objects = publisher.transfer.objects
         self._names = names
+        self._updates = updates_of(publisher.transfer.store)
 
     def _directory_of(self, key: str) -> Attr | None:
         prefix = parent_of(key)
@@ -115,6 +116,8 @@ class Arrivals:
         if (
             self._objects.get(path)
             or self._objects.has_below(path + "/")
+            or self._objects.is_unsure(key)
+            or (self._updates is not None and self._updates.is_fork(key))
             or last_name(key) == HIDDEN.encode()
         ):
             return False
@@ -214,7 +217,7 @@ class Arrivals:
         publisher = self._publisher
         if publisher.schedule.book.restoring or not self._transfer.may_commit():
             return False
-        if (updates := updates_of(self._transfer.store)) and updates.fork_of(key):
+        if self._updates is not None and self._updates.fork_of(key):
             return False  # the store may not have its fork yet
         for prefix in prefixes_above(parent_of(key)):
             above = publisher.differences.at(prefix)

@@ -8,8 +8,12 @@ Invariants:
 from __future__ import annotations
 
 import itertools
+import stat
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from weakref import WeakValueDictionary
+
+import trio
 
 from fs.keeper.book import SeriesBook
 from fs.metadata.object_table import StoredObject
@@ -20,7 +24,7 @@ from fs.threads import in_slices
 from fs.types import ROOT_INO
 from fs.upload.arrivals import Arrivals
 from fs.upload.context import TransferContext
-from fs.upload.store_watch import MAX_ADDED, PAGE_ROWS, WATCHED, StoreWatch
+from fs.upload.store_watch import PAGE_ROWS, WATCHED, StoreWatch
 
 SETTLED_S = 30.0
 SPARE_PASSES = 3
@@ -43,6 +47,8 @@ class CoveredWatch(StoreWatch):
         self._due: dict[str, None] = {}  # paths
         self._due_files: dict[str, None] = {}  # known ones, of which a data loader has too many
         self._passes = 0
+        self._partial: set[str] = set()  # directories with new names that wait for their turn
+        self._listing: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     def note(self, paths: Iterable[str]) -> None:
         """Lets the next passes compare paths with the store."""
@@ -57,6 +63,37 @@ class CoveredWatch(StoreWatch):
             await self._visit([self._key_of(path)])
         else:
             self.note([path])
+
+    def is_partial(self, path: str) -> bool:
+        """Returns whether the mount has begun to add the new names in a directory, and lacks some."""
+        return path in self._partial
+
+    async def add_more(self, path: str) -> None:
+        """Continues with a directory that `is_partial`, for a process that lists it. Raises CkptfsError."""
+        self._added = 0
+        key = self._key_of(path)
+        status = await self._status(key) if self._transfer.may_commit() else None
+        if status is None or not stat.S_ISDIR(status.st_mode):
+            self._partial.discard(path)
+        else:
+            self.note(new.removesuffix("/") for new in await self._list(key, status.st_ctime_ns))
+
+    async def _list(self, prefix: str, ctime_ns: int) -> list[str]:
+        async with self._listing.setdefault(prefix, trio.Lock()):
+            try:
+                return await super()._list(prefix, ctime_ns)
+            finally:
+                if prefix not in self._cut_short:
+                    self._partial.discard(prefix.removesuffix("/"))
+
+    async def _add(self, key: str) -> bool:
+        path = key.removesuffix("/")
+        is_marked = key != path and path not in self._partial
+        if is_marked:  # before another node can see the directory
+            self._partial.add(path)
+        if not (is_added := await super()._add(key)) and is_marked:
+            self._partial.discard(path)
+        return is_added
 
     def _key_of(self, path: str) -> str:
         return path + "/" if path and self._transfer.objects.get(path + "/") else path
@@ -111,7 +148,8 @@ class CoveredWatch(StoreWatch):
         return [path + "/"] if await self._add(path + "/") else []
 
     async def _after_listing(self, prefix: str, keys: Sequence[str]) -> None:
-        if self._added >= MAX_ADDED:
+        if prefix in self._cut_short:
+            self._partial.add(prefix.removesuffix("/"))
             self._due[prefix.removesuffix("/")] = None
         index, objects = self._transfer.index, self._transfer.objects
         directory = self._transfer.paths.find(prefix) if prefix else index.attr(ROOT_INO)

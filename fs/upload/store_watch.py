@@ -64,6 +64,7 @@ class StoreWatch:
         self._seen_before: dict[str, object] = {}
         self._new_trees: deque[str] = deque(maxlen=WATCHED)
         self._added = 0
+        self._cut_short: set[str] = set()  # directories whose last listing has reached MAX_ADDED
 
     async def run(self) -> None:
         """Polls until cancelled."""
@@ -173,6 +174,7 @@ class StoreWatch:
             await self._check([row])
 
     async def _list(self, prefix: str, ctime_ns: int) -> list[str]:
+        self._cut_short.discard(prefix)
         if self._listed.get(prefix) == ctime_ns:
             return []
         if self._store.is_covered and self._arrivals.is_unlisted(prefix):
@@ -186,7 +188,9 @@ class StoreWatch:
                     self._watched.setdefault(key, row.mtime_ns)
             elif self._arrivals.is_unknown(key):
                 is_complete = False
-                if self._added < MAX_ADDED and await self._add(key):
+                if self._added >= MAX_ADDED:
+                    self._cut_short.add(prefix)
+                elif await self._add(key):
                     self._added += 1
                     self._watched[key] = time.time_ns()
                     added.append(key)
@@ -208,7 +212,7 @@ class StoreWatch:
         is_new_tree = key.endswith("/") and not is_in_new_tree
         if (is_new_tree or has_weights_suffix(key)) and not await self._is_steady(key, info.etag):
             return False
-        if not is_plain(info.etag) and not is_in_new_tree:
+        if not (is_plain(info.etag) or is_in_new_tree or self._store.is_covered):
             # a file of ckptfs has come by `cp -a` or `mv`, or is left from an earlier publisher
             status = await self._status(key)
             if status is None or status.st_ctime_ns < self._began_ns:

@@ -3,7 +3,7 @@
 Invariants:
 - A path that the job keeps using is compared in the background. A call waits only if its path was not for STALE_S.
 - A node waits at most WAIT_S in every STALE_S, and never inside a new checkpoint. A job also waits for a silent
-  store (mount.node.store_waits).
+  store (mount.node.store_waits), and a listing for the rest of a directory that has begun to appear.
 - The files that a data loader opens crowd out no missing name and no listing.
 """
 
@@ -27,6 +27,7 @@ from mount.node.core import Core
 from mount.node.job import outcome_of
 from mount.node.store_opens import StoreOpens
 from mount.node.store_waits import StoreWaits
+from mount.protocol.answers import ImportAnswer
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import CompareRequest
 
@@ -109,8 +110,28 @@ class StoreLooks:
     async def before_listing(self, directory: int) -> None:
         if (prefix := self._core.paths.prefix(directory)) is None:
             return
-        if self._age_s(path := prefix.removesuffix("/")) < INTERVAL_S:
+        path = prefix.removesuffix("/")
+        if self._age_s(path) >= INTERVAL_S:
+            await self._compare_directory(directory, prefix)
+        if self._core.settings.cluster and not self._is_new_checkpoint(directory, prefix):
+            await self._await_new_names(path)
+
+    async def _await_new_names(self, path: str) -> None:
+        """A cluster adds the names of a new directory one by one. A data loader must not get half of them."""
+        mark = path + "/."
+        if mark in self._asked_s and self._age_s(mark) < INTERVAL_S:
             return
+        request, answer = CompareRequest([], listed=path), None
+        with trio.move_on_after(WAIT_S):
+            answer = await outcome_of(self._coordinator.ask(request, user=MOUNT_OWNER))
+        request.is_awaited = True
+        while isinstance(answer, ImportAnswer) and answer.timed_out:
+            retry_s = self._core.patience.read_timeout_s
+            answer = await outcome_of(self._coordinator.ask(request, retry_s, user=MOUNT_OWNER))
+        self._note_asked(mark)
+
+    async def _compare_directory(self, directory: int, prefix: str) -> None:
+        path = prefix.removesuffix("/")
         is_in_checkpoint = bool(prefix and self._book.group_of(prefix))
         is_current = not prefix or self._arrivals.is_unlisted(prefix)
         may_wait = not (is_current or self._is_new_checkpoint(directory, prefix))

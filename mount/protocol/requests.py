@@ -238,15 +238,18 @@ class ImportRequest(Request[answers.ImportAnswer], tag="import"):
     is_deep: bool = False
 
 
-class CompareRequest(Request[answers.Answer], tag="compare"):
+class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
     """Asks the publisher to compare paths with a covered directory: soon, or at once if a process waits.
 
+    *listed*: a directory. The answer is `timed_out` while only a part of its new names is added; if *is_awaited*, the
+    publisher adds more first.
     *updated*: a key to compare before each of its uploads. The last two fields describe it, as in
     fs.storage.directory.updated_files.
     """
 
     keys: list[str]
     is_awaited: bool = False
+    listed: str | None = None
     updated: str = ""
     is_certain: bool = False
     base: tuple[int, int] | None = None

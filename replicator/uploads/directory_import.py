@@ -21,10 +21,12 @@ from fs.metadata.bucket_entries import (
     NO_ETAG,
     attr_from_listing,
     attr_from_metadata,
+    listed_directory,
     path_of_key,
 )
 from fs.metadata.paths import paths_above
 from fs.storage.base import HIDDEN, OWNER_KEY, ObjectInfo, ObjectStore, PlainDirectory, StoreRefused
+from fs.storage.directory.attributes import PLAIN_DIRECTORY
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.object_metadata import PREFIX, key_bytes, key_part, parse_metadata
 from fs.threads import for_each, run_in_thread
@@ -56,15 +58,18 @@ class _Progress:
 
 
 def _read(store: ObjectStore, key: str, root: Attr) -> Arrival | None:
-    """Like `read_arrival`, but a listing describes a file that cannot be opened. It must not hide the others."""
+    """Like `read_arrival`, but a listing describes an entry that cannot be opened. It must not hide the others."""
     try:
         return read_arrival(store, key, root)
     except StoreRefused:
         head_or_none(store, OWNER_KEY)  # raises if the store refuses all objects
         page = store.list(parent_of(key), after=key[:-1])
-        if (listed := next((one for one in page.objects if one.key == key), None)) is None:
+        listed = next((one for one in page.objects if one.key == key), None)
+        if key in page.prefixes:
+            listed = listed_directory(key)._replace(etag=PLAIN_DIRECTORY)
+        if listed is None:
             raise
-    info = ObjectInfo(*listed[:4], {PREFIX + "mode": "0600"})
+    info = ObjectInfo(*listed[:4], {PREFIX + "mode": "0700" if key.endswith("/") else "0600"})
     attr = attr_from_listing(listed, (root.uid, root.gid), 0)
     return Arrival(info, attr_from_metadata(attr, info, None), None)
 

@@ -91,6 +91,10 @@ class UpdatedFiles:
         """Returns the name of the job's version; "" if the file is not forked."""
         return self._tree.forks.get(key, b"").decode(errors="replace")
 
+    def is_fork(self, key: str) -> bool:
+        """Returns whether a key is the hidden name of another."""
+        return ".conflict-" in key and last_name(key) in list(self._tree.forks.values())
+
     # these do
 
     def counts(self, file: UpdatedFile, stored_ns: int) -> bool:

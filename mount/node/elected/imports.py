@@ -12,7 +12,7 @@ from fs.storage.object_metadata import name_of_part
 from fs.upload.covered_watch import CoveredWatch
 from mount.node.job import Job
 from mount.node.node import Node
-from mount.protocol.answers import Answer, ImportAnswer
+from mount.protocol.answers import ImportAnswer
 from mount.protocol.requests import CompareRequest, ImportRequest
 from replicator.etcd import EtcdError
 
@@ -42,7 +42,7 @@ async def import_names(node: Node, request: ImportRequest, job: Job) -> ImportAn
     return ImportAnswer(timed_out=not is_done)
 
 
-async def compare(node: Node, request: CompareRequest, job: Job) -> Answer:
+async def compare(node: Node, request: CompareRequest, job: Job) -> ImportAnswer:
     """Follows the changes of other programs at some paths."""
     if isinstance(watch := node.store_watch, CoveredWatch):
         if request.updated and (updates := updates_of(node.store)):
@@ -52,4 +52,8 @@ async def compare(node: Node, request: CompareRequest, job: Job) -> Answer:
                 await watch.compare(path)
         else:
             watch.note(request.keys)
-    return Answer()
+        if request.listed is not None:
+            if request.is_awaited:
+                await watch.add_more(request.listed)
+            return ImportAnswer(timed_out=watch.is_partial(request.listed))
+    return ImportAnswer()

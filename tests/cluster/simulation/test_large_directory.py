@@ -130,11 +130,7 @@ def test_first_look_waits_for_a_silent_store(top):
 
 @long
 @pytest.mark.parametrize("closed", ["run/notes", "run/old/"])
-def test_an_unreadable_entry_does_not_close_its_directory(top, monkeypatch, request, closed):
-    if closed.endswith("/"):
-        reason = "no listing describes a directory"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=OSError))
-
+def test_an_unreadable_entry_does_not_close_its_directory(top, monkeypatch, closed):
     def head(store, key):
         if key == closed:  # after `chmod 000`, for its owner
             raise StoreRefused("Permission denied")

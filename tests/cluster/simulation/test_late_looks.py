@@ -97,13 +97,9 @@ def expect_failure(request, reason):
     request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
 
 
-def test_first_listing_of_a_new_data_set_is_whole(play, tmp_path, monkeypatch, request):
-    if request.node.callspec.params["play"] == "cluster":
-        expect_failure(request, "a cluster adds the names of a new directory in several passes")
-
+def test_first_listing_of_a_new_data_set_is_whole(play, tmp_path, monkeypatch):
     async def story(cluster, node):
-        for module in (store_watch, covered_watch):
-            monkeypatch.setattr(module, "MAX_ADDED", 5)
+        monkeypatch.setattr(store_watch, "MAX_ADDED", 5)
         fill(tmp_path, [f"runs/z/data/{number}" for number in range(9)])
         await cluster.sleep(LATER_S)
         await look(node, "runs/z/data/")
@@ -114,15 +110,10 @@ def test_first_listing_of_a_new_data_set_is_whole(play, tmp_path, monkeypatch, r
 
 @pytest.mark.parametrize("play", ["cluster"], indirect=True)
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_checkpoint_that_a_user_has_moved_appears(play, tmp_path, request, is_replaced):
-    if is_replaced:
-        expect_failure(request, "the next publisher takes it for the remains of an upload")
-
+def test_checkpoint_that_a_user_has_moved_appears(play, tmp_path, is_replaced):
     async def story(cluster, node):
         await save(cluster, node, 1, 2)
         with mock.patch.object(store_watch, "time", time):  # the store has real times
-            for each in cluster.nodes:
-                each.parts.store_watch._began_ns = 0
             (tmp_path / "runs/z/step_1").rename(tmp_path / "runs/y/kept")
             await cluster.sleep(LATER_S)
             if is_replaced:
