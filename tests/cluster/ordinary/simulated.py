@@ -22,7 +22,7 @@ from tests.support.virtual.writer import Process
 FLOOR_S = 100.0  # and the time of the transfers
 FLOOR_REQUESTS = 150
 PEERS_FASTER = 10  # than the store
-BUSY_S, RECOVERY_S, HANG_S = 2, 20, 3000
+BUSY_S, RECOVERY_S, HANG_S = 2, 20, 900
 
 
 class Circumstances(NamedTuple):
