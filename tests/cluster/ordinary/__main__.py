@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter
 
+from tests.cluster.ordinary.limits import faults_among
 from tests.cluster.ordinary.oracle import Violation
 from tests.cluster.ordinary.programs import Program
 from tests.cluster.ordinary.simulated import Circumstances, simulate
@@ -45,7 +46,7 @@ def main():
             if is_traced:
                 raise
             violations = {"program": Violation("error", repr(error)[-300:])}
-        failed += bool(violations)
+        failed += bool(faults_among(violations))
         counts.update(f"{one.rule} in {place}" for place, one in violations.items())
         for wrong in dict.fromkeys(violations.values()):
             places = " and ".join(place for place, one in violations.items() if one == wrong)

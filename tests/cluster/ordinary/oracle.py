@@ -11,7 +11,7 @@ is kept as the bits of an integer. The files are right if one instant suits all 
 
 import itertools
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -108,6 +108,11 @@ class SyncOracle:
         self._calls, self._floor = calls, floor
         self._links = defaultdict(lambda: [_Link(0)])
         self._open = {}
+        self.synced_paths = {
+            call.path
+            for call in calls
+            if call.kind in ("fsync", "msync", "commit") or call.flags & os.O_DSYNC
+        }
         for instant, call in enumerate(calls, 1):
             self._apply(instant, call)
             if instant == floor:
@@ -169,10 +174,23 @@ class SyncOracle:
                 any_allowed |= named & (allowed | written & link.moved)
         return any_written, any_allowed
 
-    def judge(self, found):
-        """Returns a Violation, or None. *found*: the bytes by path. A file that cannot be read counts as missing."""
+    def replaced_paths(self):
+        """Returns the paths that are rewritten, renamed or deleted."""
+        rewrites = Counter(call.path for call in self._calls if call.flags & os.O_TRUNC)
+        return {path for path, links in self._links.items() if len(links) > 2 or rewrites[path] > 1}
+
+    def judge(self, found, ahead=(), behind=()):
+        """Returns a Violation, or None. *found*: the bytes by path. A file that cannot be read counts as missing.
+
+        *ahead* and *behind*: paths that may be newer, or older, than the others.
+        """
         files = {path: data for path, data in found.items() if isinstance(data, bytes)}
         matches = {path: self._match(path, files.get(path)) for path in self._links}
+        for path, (written, allowed) in matches.items():
+            if path in ahead and allowed:
+                matches[path] = ALWAYS, allowed | ~_since(allowed.bit_length())
+            elif path in behind:
+                matches[path] = written, written
 
         def state(path):
             size = f"{len(files[path])} bytes" if path in files else found.get(path, "missing")
@@ -181,7 +199,7 @@ class SyncOracle:
         common = _since(self._floor)
         for path, (written, allowed) in matches.items():
             if not written:
-                return Violation("bytes", f"{state(path)} has bytes that were never written there")
+                return Violation("bytes", f"{state(path)} was never written so: {files[path][:60]}")
             common &= allowed
         if common:
             return None
@@ -192,7 +210,7 @@ class SyncOracle:
         since = {path: (one & ~_since(instant)).bit_length() for path, one in lacking.items()}
         path = min(since, key=since.get)
         cause = f"{self._describe(newest)} survives"
-        if self._floor and not SyncOracle(self._calls).judge(found):
+        if self._floor and not SyncOracle(self._calls).judge(found, ahead, behind):
             rule, cause = "floor", f"{self._describe(self._floor)} was long ago"
         lack = f"is too old from {self._describe(since[path])} on" if since[path] else "is torn"
         return Violation(rule, f"{cause}, but {state(path)} {lack}")

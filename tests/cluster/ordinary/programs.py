@@ -7,6 +7,7 @@ An output's name says nothing about the way in which it is written.
 import itertools
 import os
 import random
+from collections import defaultdict
 from typing import NamedTuple
 
 from tests.cluster.generated.trees import Contents
@@ -17,6 +18,7 @@ SUFFIXES = "", ".xtc", ".dat", ".txt", ".json", ".q7", ".log", ".jsonl", ".csv",
 WEIGHT_SUFFIXES = ".bin", ".npy", ".h5", ".pt", ".ckpt"
 REWRITE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 HEAD_BYTES = 32
+LONG_PAUSE_S = 200  # stands for as long as all uploads may take
 _FLAGS = "O_WRONLY", "O_RDWR", "O_TRUNC", "O_APPEND", "O_DSYNC"
 
 
@@ -56,6 +58,7 @@ class Program:
 
     def __init__(self, seed, *, has_sqlite=False, only=None):
         self.seed, self.calls, self.outputs, self.earlier = seed, [], [], 0
+        self.paths = defaultdict(set)  # by the kind of their output
         self._rng = rng = random.Random(f"program {seed}")
         self._folders = rng.choice(([""], ["run/"], ["", "out/"], ["a/", "b/", "c/deep/"]))
         self._stems = rng.sample(STEMS, len(STEMS))
@@ -71,14 +74,18 @@ class Program:
             for position, (output, self._process) in enumerate(outputs):
                 self._is_kept = only is None or position in only
                 if not number or rng.random() < 0.85:
+                    before = len(self.calls)
                     next(output)
+                    for call in self.calls[before:]:
+                        path = call.target if call.kind == "rename" else call.path
+                        self.paths[output.__name__.lstrip("_")].add(path)
                     self._pause_s += rng.choice((0, 0, 0, 0.01, pauses_s[0]))
             self._pause_s += rng.choice(pauses_s)
             if not number and rng.random() < 0.25:
                 self._end_earlier_job()
         self.last_pause_s = rng.choice((0, 0, 0.05, 0.5, 2, 8, 20, 40)) * rng.uniform(0.5, 1.5)
         if rng.random() < 0.2:
-            self.last_pause_s = 200
+            self.last_pause_s = LONG_PAUSE_S
         elif not self.last_pause_s:
             del self.calls[max(self.earlier, len(self.calls) - rng.randrange(8)) :]
 

@@ -6,12 +6,15 @@ import random
 import tempfile
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import trio
 
 from fs.storage.directory.store import DirectoryStore
+from fs.upload.switch import Switch
 from tests.cluster.generated.trees import UNREADABLE, read_directory
 from tests.cluster.ordinary.bare import after_calls
+from tests.cluster.ordinary.limits import judge_with_limits
 from tests.cluster.ordinary.oracle import SyncOracle
 from tests.cluster.ordinary.programs import PROCESSES
 from tests.support.virtual import network
@@ -54,7 +57,19 @@ class Circumstances(NamedTuple):
 
 def simulate(program, site, *, is_traced=False):
     """Returns the violations, by the place in which the restarted program looks."""
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as top:
+    interrupted, run_switch = [], Switch.run
+
+    async def watched(switch, *arguments):
+        worker = network.current.get()
+        try:
+            return await run_switch(switch, *arguments)
+        finally:
+            interrupted.append(bool(worker.host.cut))
+
+    with (
+        tempfile.TemporaryDirectory(dir="/dev/shm") as top,
+        mock.patch.object(Switch, "run", watched),
+    ):
         views, floor = run(
             lambda cluster: _ProgramPlay(cluster, program, site, Path(top)).run(),
             seed=program.seed,
@@ -66,7 +81,13 @@ def simulate(program, site, *, is_traced=False):
     for place, found in views.items() if is_traced else ():
         sizes = {key: len(one) if isinstance(one, bytes) else one for key, one in found.items()}
         print(f"{place}:", {key: one for key, one in sorted(sizes.items()) if key[-1] != "/"})
-    return {place: wrong for place, found in views.items() if (wrong := oracle.judge(found))}
+    violations = {
+        place: judge_with_limits(
+            program, oracle, found, is_in_switch=place == "store" and any(interrupted)
+        )
+        for place, found in views.items()
+    }
+    return {place: one for place, one in violations.items() if one}
 
 
 class _ProgramPlay:
@@ -140,6 +161,8 @@ class _ProgramPlay:
             return await self._look(), floor
 
     async def _kill(self, process, descriptors):
+        if self._cluster.is_job and process.node.is_alive:  # as its launcher does
+            process.node.parts.cluster.replicas.job_failures.given_up_s = trio.current_time()
         await descriptors.close_by_death()
         await process.kill()
 

@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from tests.cluster.generated.trees import UNREADABLE
+from tests.cluster.generated.trees import UNREADABLE, read_directory
+from tests.cluster.ordinary import player
 from tests.cluster.ordinary.bare import after_calls
 from tests.cluster.ordinary.oracle import SyncOracle
 from tests.cluster.ordinary.programs import REWRITE, Program, ProgramCall
@@ -83,3 +84,21 @@ def test_change_ahead_of_any_synced_file_is_wrong(seeds):
                 assert oracle.judge(found | {"later": b""}).rule == "order", (seed, number)
                 checked += 1
     assert checked > len(seeds)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_real_calls_leave_the_files_of_the_model(seed, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    program = player.real_program(seed)
+    with player.RealCalls() as calls:
+        for call in program.calls:
+            calls.make(call)
+        found = player.with_rows(program, read_directory(tmp_path))
+    assert {path: one for path, one in found.items() if path[-1] != "/"} == after_calls(
+        program.calls
+    )
+    oracle = SyncOracle(program.calls, len(program.calls))
+    assert oracle.judge(found) is None
+    for path in program.paths["database"]:
+        torn = player.with_rows(program, found | {path: (tmp_path / path).read_bytes()[:-4096]})
+        assert oracle.judge(torn).rule == "bytes"

@@ -134,6 +134,7 @@ PARTS: dict[str, Callable[[], bool]] = {
     "restarts": partial(run_module, "restarts", "-k", "not (submitit or lightning)"),
     "frameworks": partial(run_module, "restarts", "-k", "submitit or lightning"),
     "apptainer": partial(run_module, "apptainer"),
+    "outputs": partial(run_pytest, Path("/usr/bin"), "tests/deploy/platforms/outputs.py"),
     "nfs": on_nfs,
     "installation": partial(run_module, "installation"),
     "python3.12": partial(on_python, "3.12"),

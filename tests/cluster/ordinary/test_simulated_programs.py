@@ -1,0 +1,26 @@
+"""A sample of the generated programs. To see one: python -m tests.cluster.ordinary SEED"""
+
+import pytest
+
+from tests.cluster.ordinary.limits import faults_among
+from tests.cluster.ordinary.programs import Program
+from tests.cluster.ordinary.simulated import Circumstances, simulate
+
+pytestmark = pytest.mark.slow
+
+DEFAULT_SEEDS = ()
+
+
+def case(seed):
+    return pytest.param(seed, marks=[] if seed in DEFAULT_SEEDS else [pytest.mark.long])
+
+
+@pytest.mark.parametrize("seed", list(map(case, range(300))))
+def test_synced_bytes_survive_with_any_later_change(seed):
+    assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1000, 1040))
+def test_synced_bytes_survive_on_replicas(seed):
+    assert not faults_among(simulate(Program(seed), Circumstances.of(seed, lose="one")))
