@@ -13,7 +13,7 @@ from typing import NamedTuple
 from tests.cluster.generated.trees import Contents
 
 PROCESSES = 3
-STEMS = "md", "answers", "features", "state", "zq", "out", "dump.7", "Ünï b", "frames", "index"
+STEMS = "md", "answers", "features", "state", "zq", "outs", "dump.7", "Ünï b", "frames", "index"
 SUFFIXES = "", ".xtc", ".dat", ".txt", ".json", ".q7", ".log", ".jsonl", ".csv", ".db", ".sqlite3"
 WEIGHT_SUFFIXES = ".bin", ".npy", ".h5", ".pt", ".ckpt"
 REWRITE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
