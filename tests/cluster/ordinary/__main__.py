@@ -28,6 +28,7 @@ def main():
     parser.add_argument("--lane", choices=("plain", "passthrough"))
     parser.add_argument("--upload-s", type=float, help="for all bytes of the program")
     parser.add_argument("--delay-s", type=float, help="on each way to the store")
+    parser.add_argument("--spare-switches", action="store_true", help="judge between switches")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})

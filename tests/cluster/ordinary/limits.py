@@ -20,7 +20,7 @@ def judge_with_limits(program, oracle, found, *, is_in_switch):
         violation = rest._replace(text=f"{rest.text}, in a switch")
     # For `tail -f`, the lines of a log that is never synced pass a numbered checkpoint.
     logs = {path for path in outputs if is_log(path)} - oracle.synced_paths
-    saves = {path for path in program.paths["saves"] if "step_" in path}
+    saves = {path for path in program.paths["saves"] if "last" not in path}
     if oracle.judge(found, ahead | logs, behind) or oracle.judge(found, ahead, behind | saves):
         return violation
     return violation._replace(rule=LIVE_LOG)

@@ -282,21 +282,24 @@ class Program:
         style, form, sync = self._choose(
             "saves",
             folder := self._rng.choice(self._folders),
-            style=("numbered", "numbered", "leaked", "renamed", "rewritten"),
+            style=("numbered", "background", "leaked", "renamed", "rewritten"),
             form=(".pt", ".safetensors"),
             sync=("fsync", None, None),
         )
         is_fixed = style in ("renamed", "rewritten")
         names = ["last"] if is_fixed else ["step_{}/model", "step_{}/optimizer"]
+        names = ["model_{}"] if style == "background" else names
         for step in itertools.count(1):
             for name in names:
                 path = folder + name.format(step) + form
                 written = path + ".tmp" * (style == "renamed")
                 self._open[fd := next(self._fds)] = written
-                self._add("open", written, fd=fd, flags=REWRITE)
+                self._add("open", written, fd=fd, flags=REWRITE, may_be_save=style == "background")
                 first, rest = Contents(f"{step} {path}", step, form, 150_000).halves()
                 self._add("write", written, fd=fd, data=first)
                 self._pause_s += 0.05
+                if style == "background" and step > 1:
+                    yield  # the other outputs go on
                 self._add("write", written, fd=fd, offset=len(first), data=rest)
                 self._sync(fd, sync)
                 if style != "leaked":

@@ -1,7 +1,11 @@
-"""Plays a program on the virtual clock, with real workers, and loses one node or all."""
+"""Plays a program on the virtual clock, with real workers, and loses one node or all.
+
+All are lost at the first wrong state of the store, or else at the time that the program has chosen.
+"""
 
 import bisect
 import math
+import os
 import random
 import tempfile
 from pathlib import Path
@@ -14,7 +18,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.upload.switch import Switch
 from tests.cluster.generated.trees import UNREADABLE, read_directory
 from tests.cluster.ordinary.bare import after_calls
-from tests.cluster.ordinary.limits import judge_with_limits
+from tests.cluster.ordinary.limits import LIMITS, judge_with_limits
 from tests.cluster.ordinary.oracle import SyncOracle
 from tests.cluster.ordinary.programs import PROCESSES
 from tests.support.virtual import network
@@ -24,6 +28,7 @@ from tests.support.virtual.writer import Process
 
 FLOOR_S = 100.0  # and the time of the transfers
 FLOOR_REQUESTS = 150
+LOSS_AT_LIMIT = 0.1
 PEERS_FASTER = 10  # than the store
 BUSY_S, RECOVERY_S, HANG_S = 2, 20, 900
 
@@ -38,6 +43,7 @@ class Circumstances(NamedTuple):
     lane: str
     upload_s: float
     delay_s: float
+    spare_switches: bool = False
 
     @classmethod
     def of(cls, seed, **given):
@@ -57,44 +63,24 @@ class Circumstances(NamedTuple):
 
 def simulate(program, site, *, is_traced=False):
     """Returns the violations, by the place in which the restarted program looks."""
-    interrupted, run_switch = [], Switch.run
 
-    async def watched(switch, *arguments):
-        worker = network.current.get()
-        try:
-            return await run_switch(switch, *arguments)
-        finally:
-            interrupted.append(bool(worker.host.cut))
+    async def story(cluster):
+        play = _ProgramPlay(cluster, program, site, Path(top))
+        with play.watching_switches():
+            return await play.run()
 
-    with (
-        tempfile.TemporaryDirectory(dir="/dev/shm") as top,
-        mock.patch.object(Switch, "run", watched),
-    ):
-        views, floor = run(
-            lambda cluster: _ProgramPlay(cluster, program, site, Path(top)).run(),
-            seed=program.seed,
-            has_store=True,
-            is_traced=is_traced,
-            **({"cluster": ""} if site.nodes == 1 else {}),
-        )
-    oracle = SyncOracle(program.calls, floor)
-    for place, found in views.items() if is_traced else ():
-        sizes = {key: len(one) if isinstance(one, bytes) else one for key, one in found.items()}
-        print(f"{place}:", {key: one for key, one in sorted(sizes.items()) if key[-1] != "/"})
-    violations = {
-        place: judge_with_limits(
-            program, oracle, found, is_in_switch=place == "store" and any(interrupted)
-        )
-        for place, found in views.items()
-    }
-    return {place: one for place, one in violations.items() if one}
+    alone = {"cluster": ""} if site.nodes == 1 else {}
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as top:
+        return run(story, seed=program.seed, has_store=True, is_traced=is_traced, **alone)
 
 
 class _ProgramPlay:
     def __init__(self, cluster, program, site, top):
         self._cluster, self._program, self._site, self._top = cluster, program, site, top
         self._total_bytes = sum(len(call.data) for call in program.calls) + 1
-        self._is_slow = False
+        self._is_slow = self._was_in_switch = False
+        self._begun, self._switches, self._state = program.earlier, 0, None
+        self._until_loss = trio.CancelScope()
         self._called_s = -math.inf
         cluster.network.transfer, cluster.network.travel = self._transfer, self._travel
         cluster.is_job = site.mount == "job"
@@ -128,7 +114,6 @@ class _ProgramPlay:
             await cluster.network.travel()
 
     async def run(self):
-        """Returns the files in each place, and the number of calls that were made long before the loss."""
         cluster, program, site = self._cluster, self._program, self._site
         nodes = [await cluster.add() for _ in range(site.nodes)]
         if site.nodes > 1:
@@ -137,28 +122,70 @@ class _ProgramPlay:
         processes = [Process(nodes[number % site.nodes]) for number in range(PROCESSES)]
         files = [Descriptors(one, has_passthrough=site.lane == "passthrough") for one in processes]
         self._is_slow, ended_s = True, [-math.inf] * program.earlier
-        for number, call in list(enumerate(program.calls, 1))[program.earlier :]:
-            await cluster.sleep(call.pause_s)
-            self._called_s = trio.current_time()
-            cluster.trace(f"#{number} on {processes[call.process].node.name}: {call}")
-            with trio.fail_after(HANG_S):
-                await self._make(call, processes[call.process], files[call.process])
-            ended_s.append(trio.current_time())
         floor_s = FLOOR_S + 4 * site.upload_s + 2 * FLOOR_REQUESTS * site.delay_s
-        await cluster.sleep(min(program.last_pause_s, floor_s + 1))
+        if site.lose == "all":
+            cluster.on_store_request = self._lose_if_store_is_wrong
+        with self._until_loss:
+            for call in program.calls[program.earlier :]:
+                await cluster.sleep(call.pause_s)
+                self._called_s, self._begun = trio.current_time(), self._begun + 1
+                cluster.trace(f"#{self._begun} on {processes[call.process].node.name}: {call}")
+                with trio.fail_after(HANG_S):
+                    await self._make(call, processes[call.process], files[call.process])
+                ended_s.append(trio.current_time())
+            await cluster.sleep(min(program.last_pause_s, floor_s + 1))
+            writer = processes[random.Random(program.seed).choice(program.calls).process]
+            self._lose(nodes if site.lose == "all" else [writer.node])
         floor = bisect.bisect(ended_s, trio.current_time() - floor_s)
-
-        writer = processes[random.Random(program.seed).choice(program.calls).process]
-        for node in nodes if site.lose == "all" else [writer.node]:
-            cluster.trace("LOST:", node.name)
-            node.power_off()
-        self._is_slow = False
         await cluster.sleep(1)
         with trio.fail_after(HANG_S):
             async with trio.open_nursery() as deaths:
                 for process, descriptors in zip(processes, files, strict=True):
                     deaths.start_soon(self._kill, process, descriptors)
-            return await self._look(), floor
+            views = await self._look()
+        violations = {}
+        for place, found in views.items():
+            cluster.trace(f"{place}:", _sizes(found))
+            is_in_switch = place == "store" and self._was_in_switch
+            if violation := self._judge(found, floor, is_in_switch=is_in_switch):
+                violations[place] = violation
+        return violations
+
+    def _judge(self, found, floor, *, is_in_switch):
+        oracle = SyncOracle(self._program.calls[: self._begun], floor)
+        return judge_with_limits(self._program, oracle, found, is_in_switch=is_in_switch)
+
+    def watching_switches(self):
+        run_switch = Switch.run
+
+        async def watched(*arguments):
+            self._switches += 1
+            try:
+                return await run_switch(*arguments)
+            finally:
+                self._switches -= 1
+                self._cluster.on_store_request()
+
+        return mock.patch.object(Switch, "run", watched)
+
+    def _lose_if_store_is_wrong(self):
+        """Tries each state of the store. Some programs also end at a limit, which the new mount must mend."""
+        state = self._stamp_store(), bool(self._switches)
+        if state == self._state or (self._switches and self._site.spare_switches):
+            return
+        self._state, found = state, self._read_store()
+        self._cluster.trace("the store has" + ", in a switch" * state[1], _sizes(found))
+        wrong = self._judge(found, self._program.earlier, is_in_switch=state[1])
+        if wrong and (wrong.rule not in LIMITS or self._cluster.rng.random() < LOSS_AT_LIMIT):
+            self._lose(self._cluster.nodes)
+
+    def _lose(self, nodes):
+        self._cluster.on_store_request = lambda: None
+        self._is_slow, self._was_in_switch = False, bool(self._switches)
+        self._until_loss.cancel()
+        for node in nodes:
+            self._cluster.trace("LOST:", node.name)
+            node.power_off()
 
     async def _kill(self, process, descriptors):
         if self._cluster.is_job and process.node.is_alive:  # as its launcher does
@@ -192,6 +219,9 @@ class _ProgramPlay:
             await node.ask("drain", timeout_s=FLOOR_S)
         return {"survivor": found, "store of survivors": self._read_store()}
 
+    def _stamp_store(self):
+        return _stamps(self._top) if self._site.store == "directory" else self._read_store()
+
     def _read_store(self):
         if self._site.store == "directory":
             return read_directory(self._top)
@@ -209,3 +239,17 @@ class _ProgramPlay:
             except OSError:
                 found[path] = UNREADABLE
         return found
+
+
+def _stamps(top):
+    with os.scandir(top) as entries:
+        return {
+            one.name: _stamps(one) if one.is_dir() else (one.stat().st_size, one.stat().st_mtime_ns)
+            for one in entries
+            if not one.name.startswith(".ckptfs-")
+        }
+
+
+def _sizes(found):
+    files = sorted(item for item in found.items() if not item[0].endswith("/"))
+    return {path: len(data) if isinstance(data, bytes) else data for path, data in files}
