@@ -8,6 +8,7 @@ Invariants:
 - A note appears as a whole.
 - A directory is used only if no other user can enter it. Each call checks that on an open descriptor, and follows no
   link, because other users may write in a store.
+- One that its owner has opened is closed again. A note that another user could have written is never read.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import stat
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -122,8 +124,22 @@ class DirectoryBoard:
             with open(name, "xb", opener=partial(_open_at, fd)) as probe:
                 self._uid = os.fstat(probe.fileno()).st_uid
             os.unlink(name, dir_fd=fd)
-        if status.st_uid != self._uid or status.st_mode & 0o077:
+        if status.st_uid != self._uid or status.st_mode & stat.S_IWOTH:
             raise NotPrivate(self.place)
+        if status.st_mode & 0o077:  # the user has shared the run with `chmod -R`
+            with contextlib.suppress(PermissionError):
+                os.fchmod(fd, 0o700)
+            if os.fstat(fd).st_mode & 0o077 or self._has_foreign_note(fd):
+                with contextlib.suppress(PermissionError):  # so that later calls refuse it too
+                    os.fchmod(fd, stat.S_IMODE(status.st_mode))
+                raise NotPrivate(self.place)
+
+    def _has_foreign_note(self, fd: int) -> bool:
+        for name in os.listdir(fd):
+            with contextlib.suppress(FileNotFoundError):
+                if os.lstat(name, dir_fd=fd).st_uid != self._uid:
+                    return True
+        return False
 
     def names(self) -> set[str]:
         with self._opened(create=True) as fd:
@@ -131,6 +147,9 @@ class DirectoryBoard:
 
     def read(self, name: str) -> str:
         with self._opened() as fd, open(name, "rb", opener=partial(_open_at, fd)) as file:
+            status = os.fstat(file.fileno())
+            if status.st_uid != self._uid or status.st_mode & 0o022:
+                raise NotPrivate(self.place)
             return file.read(NOTE_BYTES).decode(errors="replace")
 
     def age_s(self, name: str) -> float:

@@ -147,7 +147,7 @@ def test_only_the_owner_can_read_the_token(tmp_path, fault):
     (path,) = tmp_path.glob("*/jobs-*")
     assert [stat.S_IMODE(one.stat().st_mode) for one in (path, path / "first")] == [0o700, 0o600]
     if fault == "mode":
-        path.chmod(0o750)
+        path.chmod(0o757)
     elif fault == "link":
         path.symlink_to(path.rename(tmp_path / "elsewhere"))
     else:
@@ -157,6 +157,18 @@ def test_only_the_owner_can_read_the_token(tmp_path, fault):
     with pytest.raises(NotPrivate):
         meeting.gather(step_of(0, 2), [board])
     assert os.listdir(path) == ["first"]
+
+
+def test_board_is_closed_again_after_a_recursive_chmod(tmp_path):
+    board = board_of(tmp_path)
+    for name in ("readable", "writable"):
+        board.write(name, "text")
+    (path,) = tmp_path.glob("*/jobs-*")
+    for name, mode in ((".", 0o770), ("readable", 0o640), ("writable", 0o660)):
+        (path / name).chmod(mode)
+    assert (board.read("readable"), stat.S_IMODE(path.stat().st_mode)) == ("text", 0o700)
+    with pytest.raises(NotPrivate):
+        board.read("writable")
 
 
 def is_released(store):
