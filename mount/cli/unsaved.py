@@ -14,6 +14,7 @@ from mount.protocol.answers import UnsavedReport
 def unsaved_row(report: UnsavedReport) -> dict[str, Any]:
     """Converts a report for JSON."""
     fields = msgspec.structs.asdict(report)
+    del fields["is_output"], fields["stored_ns"]
     return {"path": path_of(fields.pop("key"))} | fields
 
 

@@ -8,7 +8,9 @@ from typing import TypeVar
 import msgspec
 import trio
 
+from fs.checkpoints.names import is_log
 from fs.metadata.object_table import StoredObject
+from fs.metadata.usage import Usage, usage_of
 from fs.storage.base import StoreError
 from fs.threads import in_slices
 from fs.upload.durability import SKIPPED, Unsaved
@@ -62,7 +64,14 @@ def report_change(node: Node, unsaved: Unsaved) -> UnsavedReport:
             reason = f"queued behind {troubles[0].key}: {troubles[0].reason}"
     if not reason and node.cluster is not None:
         reason = node.cluster.health.why_waiting()
-    return UnsavedReport(*unsaved[:4], reason or "queued behind other uploads")
+    report = UnsavedReport(*unsaved[:4], reason or "queued behind other uploads")
+    core = node.core
+    if (attr := core.paths.find(unsaved.key)) is not None:
+        report.is_output = is_log(unsaved.key) or Usage.OUTPUT in usage_of(core.index, attr.ino)
+        stored = core.objects.get(unsaved.key)
+        if stored is not None and 0 < stored.mtime_ns < attr.mtime_ns:
+            report.stored_ns = stored.mtime_ns
+    return report
 
 
 def open_file_reports(node: Node, key: str) -> list[UnsavedReport]:

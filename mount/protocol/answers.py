@@ -54,13 +54,18 @@ class FileReport(msgspec.Struct):
 
 
 class UnsavedReport(msgspec.Struct):
-    """A file that is not durable, or on too few nodes, and why. State "skipped": a rule excludes it from the upload."""
+    """A file that is not durable, or on too few nodes, and why. State "skipped": a rule excludes it from the upload.
+
+    *is_output*: it is stored while its writers go on. *stored_ns*: the mtime of the version in the store, or 0.
+    """
 
     key: str
     size_bytes: int
     since_ns: int
     state: str
     reason: str
+    is_output: bool = False
+    stored_ns: int = 0
 
 
 class RetainedReport(msgspec.Struct):

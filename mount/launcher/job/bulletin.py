@@ -127,8 +127,10 @@ class Bulletin:
             answer = ask_worker(self._run, request)
             for change in answer.unsaved:
                 # sizes and times that change with each line would be news at each look
-                size_bytes = 0 if is_log(change.key) else change.size_bytes
-                unsaved[change.key] = UnsavedReport(change.key, size_bytes, 0, change.state, "")
+                size_bytes = 0 if change.is_output else change.size_bytes
+                unsaved[change.key] = UnsavedReport(
+                    change.key, size_bytes, 0, change.state, "", stored_ns=change.stored_ns
+                )
             request.after_cookie = answer.next_cookie
             if not answer.next_cookie or len(unsaved) >= MAX_UNSAVED:
                 break
@@ -170,15 +172,20 @@ class Bulletin:
 
     def _waiting_since_ns(self, details: JobDetails, looked_ns: int) -> int | None:
         # A skipped step_5 never appears. But a skipped last.pt may have an old version in the store.
-        keys = [
-            change.key
+        # An open or skipped log is always listed, so `ckptfs wait` confirms no log by this time.
+        stored_ns = {
+            change.key: min(change.stored_ns, looked_ns)
             for change in details.unsaved
-            if not (is_log(change.key) or (change.state == "skipped" and recognise(change.key)))
-        ]
+            if not (change.state in ("writing", "skipped") and is_log(change.key))
+            if not (change.state == "skipped" and recognise(change.key))
+        }
         # "" stands for the changes that were not listed. Any new key may be one of them.
         new_ns = self._first_seen_ns.get("", looked_ns)
-        keys += [""] * details.is_partial
-        self._first_seen_ns = {key: self._first_seen_ns.get(key, new_ns) for key in keys}
+        if details.is_partial:
+            stored_ns[""] = 0
+        self._first_seen_ns = {
+            key: max(self._first_seen_ns.get(key, new_ns), stored_ns[key]) for key in stored_ns
+        }
         return min(self._first_seen_ns.values(), default=None)
 
     def _withdraw(self, store: Path) -> None:

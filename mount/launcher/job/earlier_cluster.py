@@ -24,6 +24,7 @@ from fs.checkpoints.writes import role_in_job
 from fs.keeper.keeper import FOLLOWED, NOTES
 from fs.metadata.bucket_entries import NO_ETAG, path_of_key
 from fs.metadata.object_table import StoredObject
+from fs.metadata.usage import Usage, usage_in
 from fs.storage.base import ObjectStore
 from fs.storage.checksums import digest
 from fs.storage.directory.attributes import PLAIN_DIRECTORY
@@ -107,6 +108,9 @@ class _EtcdTree:
                 tree.objects[key] = schema.decode(StoredObjectRecord, kv.key, kv.value or b"")
         return tree
 
+    def is_synced(self, key: str) -> bool:
+        return key in self.files and Usage.SYNCED in usage_in(self.files[key].xattrs)
+
     def is_stored(self, key: str) -> bool:
         """Returns whether a name has the contents of its recorded object."""
         file, stored = self.files.get(key), self.objects.get(key)
@@ -164,7 +168,7 @@ class _ClusterComparison:
         refreshed = dict(self._refreshed())
         changes = [change for change in changes if change.key not in refreshed]
         pending = {key for key in {*tree.files, *survey.rows} if self._is_pending(key)}
-        key = find_obstacle(changes, pending, series) or self._moved(changes)
+        key = find_obstacle(changes, pending, series, tree.is_synced) or self._moved(changes)
         choice = outdated_choice(command, survey.rows.keys() & survey.listed, tree.files.get)
         obstacle = obstacle_text(self._store, key) if key else choice
         return StoreVerdict(obstacle, sorted({change.key for change in changes}), refreshed)

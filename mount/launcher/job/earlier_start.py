@@ -24,6 +24,7 @@ from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import arena_id
+from fs.metadata.usage import Usage, usage_of
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
 from fs.storage.checksums import digest
 from fs.storage.directory.tree import last_name, parent_of
@@ -72,7 +73,8 @@ def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
         changes = [*comparison.changed(), *comparison.added(pending)]
         same = comparison.rewritten(changes, run.arena / DATA)
         changes = [change for change in changes if change.key not in same]
-        if key := find_obstacle(changes, pending, series_in(index)) or comparison.moved(changes):
+        obstacle = find_obstacle(changes, pending, series_in(index), comparison.is_synced)
+        if key := obstacle or comparison.moved(changes):
             return obstacle_text(store, key)
         if reason := comparison.outdated_choice(command):
             return reason
@@ -125,6 +127,10 @@ class _Comparison:
         rows = self._survey.rows.keys()
         stored = (rows | directories_of(rows)) & self._survey.listed
         return outdated_choice(command, stored, self._paths.find)
+
+    def is_synced(self, key: str) -> bool:
+        attr = self._paths.find(key)
+        return attr is not None and Usage.SYNCED in usage_of(self._index, attr.ino)
 
     def is_deleted_by_both(self, key: str) -> bool:
         """Returns whether the user has done a deletion that was pending."""

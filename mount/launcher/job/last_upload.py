@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from posixpath import dirname
 
-from fs.checkpoints.names import is_log
 from mount.protocol.answers import KeptSaves, UnsavedReport
 
 LATE_NS = 5 * 10**9  # other ranks may end the same save this much later
 REST_S, LONG_REST_S = 3.0, 10.0
-LOGS_S = 15.0  # after the saves; the log of a rank that goes on may always have new lines
 _BEING_WRITTEN = "it is being written"  # the reason of fs.upload.staging.BEING_WRITTEN
 
 
@@ -26,12 +24,12 @@ class LastUpload:
     """
 
     def __init__(self, failed_ns: int) -> None:
+        self._failed_ns = failed_ns
         self._until_ns = failed_ns + LATE_NS
         self.is_stuck = False
         self._running: set[str] = set()
         self._sent: set[str] = set()
         self._busy_s: float | None = None
-        self._saved_s: float | None = None
         self._looked_s = 0.0
 
     def note_pause(self, now_s: float) -> None:
@@ -39,8 +37,6 @@ class LastUpload:
         paused_s, self._looked_s = now_s - self._looked_s, now_s
         if self._busy_s is not None:
             self._busy_s += paused_s
-        if self._saved_s is not None:
-            self._saved_s += paused_s
 
     def is_done(
         self,
@@ -52,15 +48,14 @@ class LastUpload:
         """*running*: the keys of the uploads that are under way, or fail."""
         self._looked_s = now_s
         owed = [change for change in unsaved if change.since_ns <= self._until_ns]
-        files = [change for change in owed if not is_log(change.key)]
-        if not self._has_saves(files, series, running, now_s):
-            self._saved_s = None
-            return False
-        if self._saved_s is None:
-            self._saved_s = now_s
-        # error.log has the traceback
-        has_lines = any(is_log(change.key) and change.state != "writing" for change in owed)
-        return not has_lines or now_s - self._saved_s >= LOGS_S
+        files = [change for change in owed if not change.is_output]
+        # error.log has the traceback. The output of a rank that goes on may always have newer bytes.
+        lacks_output = any(
+            change.state not in ("writing", "held") and change.stored_ns < self._failed_ns
+            for change in owed
+            if change.is_output
+        )
+        return self._has_saves(files, series, running, now_s) and not lacks_output
 
     def _has_saves(
         self,

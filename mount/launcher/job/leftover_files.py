@@ -17,12 +17,13 @@ from typing import NamedTuple
 
 from fs.cache.arena import DATA, HELD
 from fs.checkpoints.names import is_best, is_log, is_temporary
-from fs.checkpoints.records import SMALL_BYTES
+from fs.checkpoints.records import SMALL_BYTES, may_hold_weights
 from fs.checkpoints.writes import role_in_job
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
+from fs.metadata.usage import Usage, usage_of
 from fs.policy.rules import Policy, RetainMode
 from fs.storage.base import (
     MANIFESTS,
@@ -59,8 +60,6 @@ class LeftVersion(NamedTuple):
 
 def supersedes(manifest: Manifest, key: str, mtime_ns: int) -> bool:
     """Returns whether a safe checkpoint has a later file in the place of this one. Pure."""
-    if is_log(key):
-        return False  # a later train.log lacks these lines
     if any(map(is_best, key.split("/"))):
         return False  # the later job has not compared its best.pt with this one
     later = {
@@ -168,7 +167,8 @@ class LeftoverFiles:
     def _name(self, contents: LeftVersion) -> None:
         path, top = contents.paths[0], self._arena / UNSAVED
         keys = (
-            key + PARTIAL * (contents.version is None and not is_log(key)) for key in contents.keys
+            key + PARTIAL * (contents.version is None and not self._is_output(contents))
+            for key in contents.keys
         )
         places = [
             top.joinpath(*map(os.fsdecode, names)) for names in map(path_of_key, keys) if names
@@ -213,7 +213,14 @@ class LeftoverFiles:
             if later_s == 0 or (later_s > 0 and self._store and not as_directory(self._store)):
                 yield listed.key
 
+    def _is_output(self, contents: LeftVersion) -> bool:
+        """Returns whether a file has collected its bytes over time. The inode of a log does not record that."""
+        usage = usage_of(self._index, contents.node)
+        return Usage.OUTPUT in usage or any(map(is_log, contents.keys))
+
     def _is_superseded(self, contents: LeftVersion, policy: Policy) -> bool:
+        if self._is_output(contents) or Usage.CONTINUED in usage_of(self._index, contents.node):
+            return False  # a later traj.xtc lacks these frames
         if any(policy.rule_for(key).retain.mode is not RetainMode.MIRROR for key in contents.keys):
             return False  # the user wants older checkpoints too
         # Under all its names: `ln step_9/w.pt final.pt` makes an export.
@@ -227,8 +234,11 @@ class LeftoverFiles:
         )
 
     def _has_file(self, file: ListedFile) -> bool:
-        if not file.spare or is_log(file.path):
+        if not file.spare:
             return True
+        now = self._head(file.path)
+        if now and now.size > file.size and not may_hold_weights(file.path, file.size):
+            return True  # an output of that save has grown in place
         return any(
             info
             and (info.size, parse_metadata(info.meta, info.size).mtime_ns)

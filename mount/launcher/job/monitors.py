@@ -18,10 +18,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from fs.checkpoints.names import has_weights_suffix, is_log
+from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import may_hold_weights
 from fs.errors import CkptfsError
+from mount.cli.calls import ask_within, path_of
 from mount.cli.output import say_warnings
+from mount.protocol.client import CLIENT_S
+from mount.protocol.requests import UnsavedRequest
 from mount.system import mounts
 from mount.system.run_dir import RunDir
 
@@ -38,10 +41,11 @@ class _Output(NamedTuple):
     path: str
     offset: int
 
-    def may_be_weights(self) -> bool:
+    def may_be_weights(self, stored: tuple[str, ...]) -> bool:
+        """*stored*: the ends of the paths that the mount stores while they are open."""
         if self.path.endswith(_ARCHIVES):
             return True  # tar cz step_9 > final.tgz &
-        if self.fd in (1, 2) or is_log(self.path):
+        if self.fd in (1, 2) or self.path.endswith(stored):
             return has_weights_suffix(self.path)
         return may_hold_weights(self.path, self.offset)
 
@@ -66,7 +70,8 @@ def _end_monitors(run: RunDir, patience_s: float, done: threading.Event) -> None
         return
     told: set[str] = set()
     while not done.is_set() and (outputs := _find_outputs(mount.device)):
-        if not any(output.may_be_weights() for output in outputs):
+        stored = _stored_while_open(run) if any(one.may_be_weights(()) for one in outputs) else ()
+        if not any(output.may_be_weights(stored) for output in outputs):
             for path in sorted({output.path for output in outputs} - told):
                 told.add(path)
                 remedy = "end it, or wait for it, in your script"
@@ -77,6 +82,13 @@ def _end_monitors(run: RunDir, patience_s: float, done: threading.Event) -> None
                 with contextlib.suppress(OSError):
                     os.kill(pid, signal.SIGKILL)  # after SIGTERM, half a save could look finished
         done.wait(POLL_S)
+
+
+def _stored_while_open(run: RunDir) -> tuple[str, ...]:
+    with contextlib.suppress(CkptfsError):
+        unsaved = ask_within(run, UnsavedRequest(), CLIENT_S).unsaved
+        return tuple(f"/{path_of(report.key)}" for report in unsaved if report.is_output)
+    return ()
 
 
 def _find_outputs(device: str) -> list[_Output]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from pathlib import Path
 
-from fs.checkpoints.names import is_log
 from mount.cli.output import count_text, size_text
 from mount.cli.plain.job import JobWatch, read_job
 
@@ -22,10 +22,12 @@ class OwnerUploads:
         self._watch.add(read_job(self._directory), time.monotonic())
 
     def _closed(self) -> dict[str, int]:
+        """Leaves out a file that keeps changing, once the directory has a version from after the first look."""
+        fresh_ns = self._watch.fresh_ns or math.inf
         return {
             change.key: change.size_bytes
             for change in self._watch.job.pending(".")
-            if change.state not in ("writing", "skipped") and not is_log(change.key)
+            if change.state not in ("writing", "skipped") and change.stored_ns < fresh_ns
         }
 
     def has_caught_up(self) -> bool:

@@ -57,7 +57,10 @@ class OutsideChange(NamedTuple):
 
 
 def find_obstacle(
-    changes: Collection[OutsideChange], pending: Collection[str], series: Collection[SeriesRecord]
+    changes: Collection[OutsideChange],
+    pending: Collection[str],
+    series: Collection[SeriesRecord],
+    is_synced: Callable[[str], bool],
 ) -> str | None:
     """Returns a changed key that keeps the RAM from counting. *pending*: the keys that it would change. Pure."""
     needed = {path for key in pending for path in paths_above(key)}
@@ -69,6 +72,8 @@ def find_obstacle(
     safe_ns = max((one.store.safe.saved_ns for one in series if one.store.safe), default=0)
     for key, old, size, was_foreign in changes:
         path = key.removesuffix("/")
+        if key in pending and is_synced(key):
+            return key  # the job's later saves rely on these bytes, whatever their name
         if is_log(key):
             continue  # slurm-8.out is new, and the batch script has appended to train.log
         if path in needed:

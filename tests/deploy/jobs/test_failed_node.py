@@ -10,7 +10,7 @@ import pytest
 
 from fs.upload.staging import BEING_WRITTEN
 from mount.cli.plain.job import read_job
-from mount.launcher.job.last_upload import LATE_NS, LOGS_S, LONG_REST_S, LastUpload
+from mount.launcher.job.last_upload import LATE_NS, LONG_REST_S, LastUpload
 from mount.protocol.answers import KeptSave, KeptSaves, UnsavedReport
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.deploy.jobs.test_cluster import with_etcd
@@ -139,7 +139,7 @@ def test_exit_waits_for_uploads_but_not_for_ranks():
             UnsavedReport("step_3/b.pt", 1, 9, "writing", ""),
             UnsavedReport("step_3/c.pt", 1, 9, "local", BEING_WRITTEN.reason),
             UnsavedReport("latest", 1, 9, "held", "it names step_3/b.pt"),
-            UnsavedReport("train.log", 1, 9, "uploading", ""),
+            output := UnsavedReport("frames", 1, 9, "uploading", "", is_output=True, stored_ns=8),
             UnsavedReport("step_9/a.pt", 1, 2 * LATE_NS, "local", ""),
         ]
         endless = rng.sample(endless, rng.randrange(6))
@@ -156,10 +156,12 @@ def test_exit_waits_for_uploads_but_not_for_ranks():
                 )
             assert not upload.is_done(endless + owed, [other, *series], [], now_s), seed
         series = [other, KeptSaves("a.pt", KeptSave(), KeptSave("a.pt", 5), [], whole_ns=5)]
-        has_log = any(change.key == "train.log" for change in endless)
+        has_log = output in endless
         end_s += LONG_REST_S * bool(endless)
         assert upload.is_done(endless, series, [], end_s) != has_log, seed
-        assert upload.is_done(endless, series, [], end_s + LOGS_S), seed
+        assert upload.is_done(endless, series, [], end_s + 999) != has_log, seed
+        output.stored_ns = 11
+        assert upload.is_done(endless, series, [], end_s + 999), seed
         assert not upload.is_stuck
 
 

@@ -50,9 +50,9 @@ def test_only_a_later_save_of_its_series_supersedes(seed):
         f"lr_1/{earlier}/ema.pt",
     ):
         assert not supersedes(safe, other, 99)
-    fixed = manifest("", f"model_{new}.pt", "train.log", "best.pt")
-    keys = f"model_{new}.pt", f"model_{old}.pt", "train.log", "best.pt"
-    assert [supersedes(fixed, key, 99) for key in keys] == [True, False, False, False]
+    fixed = manifest("", f"model_{new}.pt", "best.pt")
+    keys = f"model_{new}.pt", f"model_{old}.pt", "best.pt"
+    assert [supersedes(fixed, key, 99) for key in keys] == [True, False, False]
 
 
 def test_orders_name_the_largest_files_for_any_release():
