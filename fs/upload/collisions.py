@@ -33,7 +33,9 @@ SPLIT = (
 LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
 # These two fail a job.
 FORKED = "lacks changes of this job, because another program updates it too"
-INTERLEAVED = "may lack commits, because another program has updated it at the same time"
+INTERLEAVED = (
+    "has records that this job and another program have added at the same time; check their order"
+)
 SHARING_REMEDY = "the mount's locks do not hold for other jobs, so keep a shared file outside the directory of --over"
 
 
@@ -53,8 +55,7 @@ class Collision(msgspec.Struct):
         if not with_names:
             return f"conflict: a file {self.outcome}"
         if self.fails_job:
-            whose = "this job's" if self.outcome == FORKED else "the other"
-            kept = f"; {whose} version is {self.kept}" if self.kept else ""
+            kept = f"; this job's version is {self.kept}" if self.kept else ""
             return f"conflict: {self.key} {self.outcome}{kept}; {SHARING_REMEDY}"
         remedy = f" as {self.kept}; compare the two" if self.kept else ""
         return f"conflict: {self.key} {self.outcome}{remedy}"

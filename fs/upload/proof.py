@@ -20,6 +20,7 @@ import hashlib
 import logging
 import stat
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
@@ -168,18 +169,24 @@ class GuardedChange:
         check = UpdateCheck(store, updates, file, self._parts)
         if self._old and self._is_in_place and check.is_unchanged(*self._known[-1]):
             return self._old.etag  # if the file has changed, this ETag makes the mount follow
+        is_empty = key == file.key and not self._known[-1].record.size  # it may be a lock
         with check.alone_or_forked():
-            is_empty = key == file.key and not self._known[-1].record.size  # it may be a lock
-            if (fork := updates.fork_of(file.key)) and not is_empty:
-                self.collisions.append(Collision(file.key, FORKED, fork))
-            etag = self._send(store, request)
-        # a program without locks was faster, or a second mount
-        kept = [one.kept for one in self.collisions if one.outcome in (OVERWRITTEN, OF_TWO_JOBS)]
-        if not (fork or is_empty) and (kept or is_mixed(etag)):
-            self._report(INTERLEAVED, kept[-1] if kept else "")
+            try:
+                etag = self._send(store, request, partial(updates.fork, file.key))
+            finally:
+                if (fork := updates.fork_of(file.key)) and not is_empty:
+                    self.collisions.append(Collision(file.key, FORKED, fork))
+        if is_mixed(etag) and not fork:  # a program without locks has appended since the check
+            self._report(INTERLEAVED)
         return etag
 
-    def _send(self, store: ObjectStore, request: Callable[[str | None], str]) -> str:
+    def _send(
+        self,
+        store: ObjectStore,
+        request: Callable[[str | None], str],
+        fork: Callable[[], None] | None = None,
+    ) -> str:
+        """*fork*: gives the key another name in the store, instead of replacing the work of others."""
         url, directory = store.url(self._key), as_directory(store)
         # a user's mount shows all files as that user's, so the kernel has allowed the change
         if directory and self._is_in_place and directory.is_protected(self._key):
@@ -201,6 +208,9 @@ class GuardedChange:
                 info = unless_touched(store, self._old, info)
             if info is None:
                 self._expect = ABSENT
+            elif fork and (is_plain(info.etag) or self._is_of_other_job(store, info)):
+                fork()
+                fork, self._expect = None, ABSENT
             elif self._is_of_other_job(store, info):
                 self._keep_other(store, info)
                 self._expect = info.etag
