@@ -42,6 +42,7 @@ class Descriptors:
         self._changes = None if vfs.shared is None else vfs.changes
         self._opens: dict[int, tuple[int, int]] = {}  # handle and flags
         self._files: dict[int, _KernelFile] = {}
+        self._node.parts.core.kernel.has_passthrough = lambda: has_passthrough
         self._session = session = object.__new__(Session)  # it chooses the lane
         session._backings = SimpleNamespace(passthrough=has_passthrough, arena=vfs.arena)
         session._cache, session._charges = self._node.parts.cache.manager, None
