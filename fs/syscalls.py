@@ -24,10 +24,11 @@ _MFD_CLOEXEC = 1
 _SYS_PIDFD_OPEN, _SYS_OPENAT2 = 434, 437  # on all architectures
 # glibc has functions for these from 2.28 on
 _SYSCALL_NUMBERS = {
-    "x86_64": {"memfd_create": 319, "copy_file_range": 326, "statx": 332},
-    "aarch64": {"memfd_create": 279, "copy_file_range": 285, "statx": 291},
+    "x86_64": {"memfd_create": 319, "copy_file_range": 326, "statx": 332, "renameat2": 316},
+    "aarch64": {"memfd_create": 279, "copy_file_range": 285, "statx": 291, "renameat2": 276},
 }.get(os.uname().machine, {})
 _RESOLVE_CACHED = 0x20
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _COPY_BYTES = 8 << 20
 _AT_EMPTY_PATH, _AT_STATX_DONT_SYNC, _STATX_BASIC_STATS = 0x1000, 0x4000, 0x7FF
 _STATX = struct.Struct("=16x3IH2x3Q8xqI20xqI4xqI12x2I112x")
@@ -70,6 +71,11 @@ def open_if_cached(name: str, dir_fd: int) -> int | None:
         return _call("syscall", ctypes.c_long, number, dir_fd, os.fsencode(name), how, size)
     except OSError:
         return None
+
+
+def exchange_names(one: bytes, other: bytes) -> None:
+    """Exchanges two paths in one step. Raises OSError; EINVAL if the filesystem cannot do that."""
+    _call("renameat2", ctypes.c_int, _AT_FDCWD, one, _AT_FDCWD, other, _RENAME_EXCHANGE)
 
 
 def cached_fstat(fd: int) -> os.stat_result:

@@ -18,6 +18,7 @@ import errno
 import io
 import os
 from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
 
 from fs.errors import CkptfsError
@@ -291,6 +292,28 @@ class ObjectStore(Protocol):
         ...
 
 
+@dataclass(frozen=True)
+class Move:
+    """One rename(2) in a directory store. *ino*: the inode there.
+
+    - *names*: of all objects that move, relative to *source*. *etags*: theirs, if they must be unchanged.
+    - *replaces*: the ETag of the file that has the *key*.
+    - *after*: the number of an intent's other changes that come first.
+    """
+
+    source: str
+    key: str
+    names: tuple[str, ...]
+    ino: int = 0
+    etags: tuple[str, ...] = ()
+    replaces: str = ABSENT
+    after: int = 0
+
+    @property
+    def is_directory(self) -> bool:
+        return self.key.endswith("/")
+
+
 class OpenFile(Protocol):
     """See fs.storage.directory.open_object. *info*: the object at the time of the open."""
 
@@ -341,8 +364,16 @@ class PlainDirectory(Protocol):
         """Extends a log that another program has extended since it had *etag*. Raises CannotAppend."""
         ...
 
-    def rename(self, source: str, key: str, names: Sequence[str]) -> None:
-        """Renames a directory. *names*: of its objects, relative to it. Raises ObjectMissing, KeyTaken."""
+    def rename(self, moves: Sequence[Move]) -> None:
+        """Makes those renames that are not done yet, in their order. Raises like `count_done`."""
+        ...
+
+    def count_done(self, moves: Sequence[Move]) -> int:
+        """Returns how many of some renames are done. Raises ObjectMissing or KeyTaken if the others are impossible."""
+        ...
+
+    def has_exactly(self, key: str, etags: Mapping[str, str]) -> bool:
+        """Returns whether a directory has just these files, by relative name, and may be emptied. "": a file itself."""
         ...
 
     def complete_as(self, key: str, upload_id: str, parts: list[tuple[int, str]], to: str) -> str:
@@ -350,7 +381,7 @@ class PlainDirectory(Protocol):
         ...
 
     def remove_staged(self, prefix: str, names: Sequence[str]) -> None:
-        """Removes a hidden directory that was to be renamed, if it exists."""
+        """Removes a hidden directory of a switch, if it exists."""
         ...
 
     def abort_others(self, prefix: str, upload_ids: Container[str | None]) -> None:

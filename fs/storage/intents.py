@@ -10,8 +10,9 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Literal
 
 import msgspec
@@ -22,6 +23,8 @@ from fs.storage.base import (
     MANIFESTS,
     OWNER_KEY,
     SPARE,
+    KeyTaken,
+    Move,
     ObjectInfo,
     ObjectMissing,
     ObjectStore,
@@ -30,7 +33,8 @@ from fs.storage.base import (
     StoreRefused,
     as_directory,
 )
-from fs.storage.directory.directories import STAGING
+from fs.storage.directory.directories import is_staged
+from fs.storage.directory.renames import Origins
 from fs.storage.manifests import Manifest, list_records, manifest_key, read_record
 from fs.storage.object_metadata import PREFIX, is_usable_part
 
@@ -46,28 +50,11 @@ def _require_path(key: str) -> None:
         raise ValueError(f"{key!r} is no path of a mount")
 
 
-class DirectoryMove(msgspec.Struct, frozen=True):
-    """One rename(2). *names*: of all objects in the directory, relative to it. *ino*: its inode in the store."""
-
-    source: str
-    key: str
-    names: tuple[str, ...]
-    ino: int = 0
-
-    def __post_init__(self) -> None:
-        for key in (self.source, self.key):
-            _require_path(key)
-
-    @property
-    def is_new(self) -> bool:
-        """Whether the source is a hidden directory that was made for this cut."""
-        return self.source.removesuffix("/").rpartition("/")[2].startswith(STAGING)
-
-
 class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """Gives a key, which has the ETag *before*, an object with *meta*; without them, deletes it.
 
     The contents are those of the upload, of the first of *sources* that has them, or else *data*.
+    *offset*: the old object has that many bytes, and *data* are appended to it.
     *spare*: the key to which the old object is copied first. *series*: its manifest may name such a key instead.
     """
 
@@ -80,6 +67,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     source_etag: str = ""
     spare: str = ""
     series: str = ""
+    offset: int | None = None
 
     def __post_init__(self) -> None:
         _require_path(self.key)
@@ -89,18 +77,37 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     def has_result(self, info: ObjectInfo | None) -> bool:
         if info is None or self.meta is None:
             return info is None and self.meta is None
+        if self.offset is not None:  # later lines may have been added beside the cut
+            return info.etag != self.before and info.size >= self.offset + len(self.data)
         names = PREFIX + "generation", PREFIX + "mtime-ns", PREFIX + "blocks", PREFIX + "target"
         is_same = all(info.meta.get(name) == self.meta[name] for name in self.meta.keys() & names)
         return is_same or self.key.endswith("/")
 
 
 class Intent(msgspec.Struct, frozen=True):
-    """*moves* come before *changes*. Without *is_whole*, it only names hidden directories for their removal."""
+    """Without *is_whole*, it only names hidden directories for their removal.
 
-    format: Literal[1]
-    moves: tuple[DirectoryMove, ...]
+    Format 1 has no appends, and only moves of directories to free names, before all *changes*.
+    """
+
+    format: Literal[1, 2]
+    moves: tuple[Move, ...]
     changes: tuple[NameChange, ...]
     is_whole: bool
+
+    def __post_init__(self) -> None:
+        for move in self.moves:
+            _require_path(move.source)
+            _require_path(move.key)
+            if not (move.is_directory or (move.names == ("",) and move.etags)):
+                raise ValueError(f"the move of {move.source!r} has no ETag")
+
+    @classmethod
+    def of(cls, moves: Sequence[Move], changes: Sequence[NameChange], *, is_whole: bool) -> Intent:
+        """Returns an intent that earlier releases can read only if they can finish it."""
+        is_new = any(move.etags or move.after for move in moves)
+        is_new = is_new or any(change.offset is not None for change in changes)
+        return cls(2 if is_new else 1, tuple(moves), tuple(changes), is_whole)
 
 
 Repeat = Callable[[Callable[[], None]], None]  # does some work, and again while the store is silent
@@ -119,6 +126,7 @@ def finish_intents(
         for key, intent in read_intents(store).items():
             if intent.is_whole and _Finisher(store, intent, on_progress).run():
                 log.warning("finished an interrupted upload to %s", store.describe())
+            _return_discarded(store, intent)
             remove_intent(store, key, intent)
 
     for attempts_left in reversed(range(ATTEMPTS)):
@@ -128,6 +136,17 @@ def finish_intents(
         except StoreError as error:
             if not attempts_left:
                 log.warning("cannot finish the interrupted uploads of the last mount: %s", error)
+
+
+def _return_discarded(store: ObjectStore, intent: Intent) -> None:
+    """Gives a directory its name back if the switch has ended before its successor took that name."""
+    if (directory := as_directory(store)) is None:
+        return
+    for old, new in itertools.pairwise(intent.moves):
+        if is_staged(old.key) and is_staged(new.source) and old.source == new.key:
+            status = directory.status(old.key)
+            if status and directory.status(new.source) and not directory.status(new.key):
+                directory.rename([Move(old.key, old.source, (), status.st_ino)])
 
 
 def read_intents(store: ObjectStore) -> dict[str, Intent]:
@@ -153,8 +172,8 @@ def remove_intent(store: ObjectStore, key: str, intent: Intent) -> None:
     """Removes an intent, and its hidden directories. Blocks. Raises StoreError."""
     if (directory := as_directory(store)) is not None:
         for move in intent.moves:
-            if move.is_new:
-                directory.remove_staged(move.source, move.names)
+            for hidden in filter(is_staged, (move.source, move.key)):
+                directory.remove_staged(hidden, move.names)
     store.delete(key)
 
 
@@ -165,25 +184,32 @@ class _Finisher:
         self._intent = intent
         self._on_progress = on_progress
         self._spares: dict[str, dict[str, str]] = {}  # by series and key
-        self._moves = [move for move in intent.moves if not self._is_moved(move)]
 
     def run(self) -> bool:
         """Returns whether it has changed the store."""
-        changes = self._intent.changes
-        found = {change.key: self._head(self._before_moves(change.key)) for change in changes}
+        changes, moves, moved = self._intent.changes, self._intent.moves, 0
+        if moves and self._directory is None:
+            return False
+        try:
+            moved = self._directory.count_done(moves) if moves and self._directory else 0
+        except (ObjectMissing, KeyTaken):
+            return False
+        origins = Origins(moves[moved:])
+        found = {change.key: self._head(origins.of(change.key)) for change in changes}
         last = {change.key: change for change in changes}
-        left = [change for change in changes if not last[change.key].has_result(found[change.key])]
-        if not (left or self._moves) or not self._was_interrupted(found):
+        left = {key for key, change in last.items() if not change.has_result(found[key])}
+        if not (left or moves[moved:]) or not self._was_interrupted(found, has_moved=moved > 0):
             return False
-        if not all(map(self._can_move, self._moves)):
-            return False
-        uploads = (change for change in left if change.upload_id)
+        uploads = (change for change in changes if change.upload_id and change.key in left)
         parts = {one.key: self._store.parts(one.key, one.upload_id) for one in uploads}
-        for move in self._moves:
-            assert self._directory is not None
-            self._directory.rename(move.source, move.key, move.names)
-        for change in left:
-            self._make(change, [(part.number, part.etag) for part in parts.get(change.key, ())])
+        due = {
+            at: list(some) for at, some in itertools.groupby(moves[moved:], lambda one: one.after)
+        }
+        for position, change in enumerate((*changes, None)):
+            if position in due and self._directory is not None:
+                self._directory.rename(due[position])
+            if change is not None and change.key in left:
+                self._make(change, [(part.number, part.etag) for part in parts.get(change.key, ())])
         return True
 
     def _head(self, key: str | None) -> ObjectInfo | None:
@@ -192,27 +218,7 @@ class _Finisher:
             return None if key is None else self._store.head(key)
         return None
 
-    def _ino_of(self, key: str | None) -> int | None:
-        status = self._directory.status(key) if self._directory and key else None
-        return None if status is None else status.st_ino
-
-    def _is_moved(self, move: DirectoryMove) -> bool:
-        return self._ino_of(move.key) == move.ino
-
-    def _can_move(self, move: DirectoryMove) -> bool:
-        is_free = not self._ino_of(move.key) or any(one.source == move.key for one in self._moves)
-        return is_free and self._ino_of(move.source) == move.ino
-
-    def _before_moves(self, key: str) -> str | None:
-        """Returns where the object lies that the remaining moves bring to a key."""
-        for move in reversed(self._moves):
-            if key.startswith(move.key):
-                return move.source + key.removeprefix(move.key)
-            if key.startswith(move.source):
-                return None
-        return key
-
-    def _was_interrupted(self, found: dict[str, ObjectInfo | None]) -> bool:
+    def _was_interrupted(self, found: dict[str, ObjectInfo | None], *, has_moved: bool) -> bool:
         """Returns whether the store is between the two cuts, and has no other changes of their files."""
         files = [change for change in self._intent.changes if not change.key.endswith("/")]
         etags = {key: info.etag if info else ABSENT for key, info in found.items()}
@@ -220,8 +226,8 @@ class _Finisher:
         done = [one for one in files if one.key in changed and one.has_result(found[one.key])]
         if changed != {one.key for one in done}:
             return False
-        if self._intent.moves:
-            return self._intent.moves[0] not in self._moves
+        if has_moved or any(not move.after for move in self._intent.moves):
+            return has_moved
         # A missing file alone may be a user's deletion. But a pointer goes before the files that are replaced.
         has_old = any(found[one.key] for one in files)
         return any(one.meta for one in done) or (has_old and done[:1] == files[:1])
@@ -236,6 +242,10 @@ class _Finisher:
             store.copy(key, spare, old.meta, change.before)
         if change.meta is None:
             store.delete(key, expect)
+        elif change.offset is not None:
+            if self._directory is None:
+                raise StoreRefused(f"cannot append to {store.url(key)}: it is in no directory")
+            self._directory.append(key, change.data, change.meta, change.before)
         elif change.upload_id:
             store.complete(key, change.upload_id, parts, expect)
         elif change.sources:

@@ -66,7 +66,7 @@ _KEY_AT = {
     "note_mode": 0,
     "set_writable": 0,
     "set_times": 0,
-    "rename": 1,
+    "rename": 0,
     "complete_as": 0,
     "remove_staged": 0,
     "abort_others": 0,
@@ -498,7 +498,9 @@ class OwnedStore:
             if name != "delete" or not self.ownership.is_only_short_of_space():
                 self.ownership.require()
             self.ownership.require_not_replaced()
-            self.ownership.require_not_nested(args[_KEY_AT[name]])
+            changed = args[_KEY_AT[name]]
+            for key in [move.key for move in changed] if name == "rename" else [changed]:
+                self.ownership.require_not_nested(key)
             return found(*args, **kwargs)
 
         return guarded

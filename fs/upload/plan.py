@@ -8,20 +8,24 @@ Invariants:
   opposite order. So no file is in the store without the directory that hides it from other users.
   fs.upload.stages runs steps side by side where their order does not matter.
 - No store replaces several objects at once. So pointers to replaced objects are deleted first, if they change as
-  well. An object also disappears before a directory of its name appears, and the reverse.
+  well, and so is the sidecar of a database. An object also disappears before a directory of its name appears,
+  and the reverse.
 """
 
 from __future__ import annotations
 
 import heapq
+import os
 import stat
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from fs.metadata.paths import paths_above
+from fs.metadata.sidecars import database_of
 from fs.policy.series import UploadAction, UploadDecision
 from fs.upload.differences import Difference
 
+T = TypeVar("T")
 SORTED_AT_ONCE = 1000
 _OPEN_TO_ALL = 0o055
 _Order = tuple[int, bool, int, int, str]
@@ -57,6 +61,11 @@ def is_private_directory(mode: int) -> bool:
     return stat.S_ISDIR(mode) and mode & _OPEN_TO_ALL != _OPEN_TO_ALL
 
 
+def database_key(key: str) -> str:
+    """Returns mlflow.db for mlflow.db-wal, and "" for a key that is no sidecar's."""
+    return os.fsdecode(database_of(os.fsencode(key)) or b"")
+
+
 def make_plan(
     changes: Mapping[str, Difference], held: Mapping[str, UploadDecision], large_bytes: int
 ) -> Plan:
@@ -81,14 +90,16 @@ def make_plan(
         assert found.old is not None
         return order(found.old.mode, found.old.size, found.key, found.old.at_ns, found.old_names)
 
-    uploads = _sort([found for found in published if found.new is not None], order_new)
-    obsolete = _sort([found for found in published if found.old is not None], order_old)[::-1]
+    uploads = sort_in_pages([found for found in published if found.new is not None], order_new)
+    obsolete = sort_in_pages([found for found in published if found.old is not None], order_old)[
+        ::-1
+    ]
     first = _find_first(uploads, obsolete)
     last = [found for found in obsolete if found.new is None and found.key not in first]
     return Plan([found for found in obsolete if found.key in first], uploads, last, stays)
 
 
-def _sort(items: list[Difference], key: Callable[[Difference], Any]) -> list[Difference]:
+def sort_in_pages(items: list[T], key: Callable[[T], Any]) -> list[T]:
     """Sorts in pages: during one call for 50,000 items, which takes 90 ms, no other thread could run."""
     starts = range(0, len(items), SORTED_AT_ONCE)
     pages = [sorted(items[start : start + SORTED_AT_ONCE], key=key) for start in starts]
@@ -109,11 +120,13 @@ def _find_first(uploads: list[Difference], obsolete: list[Difference]) -> set[st
     first = set(blocking)
     if not replaced | blocking:
         return first
-    changing = PathSet(replaced | blocking)
+    # an output goes on, so the old pointer to it stays true
+    changing = PathSet(replaced - {found.key for found in new if found.is_output} | blocking)
     for found in obsolete:
-        if (found.new is None or found.has_new_contents) and any(
+        is_outdated = database_key(found.key) in replaced or any(
             map(changing.overlaps, found.old_names)
-        ):
+        )
+        if is_outdated and (found.new is None or found.has_new_contents):
             first.add(found.key)
     return first
 

@@ -34,7 +34,7 @@ from fs.storage.base import (
     UploadMissing,
     as_directory,
 )
-from fs.storage.checksums import hash_file
+from fs.storage.checksums import Digests, hash_file
 from fs.storage.directory.shared_logs import COMPARED_BYTES
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
@@ -69,6 +69,7 @@ class Round(Staging):
         self._refused_pointer = ""  # why the store does not delete one
         self._blocking: set[str] = set()  # keys that are deleted before new objects appear
         self._deleted: set[str] = set()
+        self._new_lines: dict[tuple[str, int], tuple[NewLines, Digests]] = {}
         self._is_moving = False  # then other objects stay until files have reached their new names
 
     async def run(self) -> bool:
@@ -451,6 +452,13 @@ class Round(Staging):
         return directory is not None and directory.is_covered
 
     async def _append(self, key: str, new: Version, offset: int, check: Check) -> None:
+        await self._writer.append(key, new, *await self.new_lines(key, new, offset), check)
+        del self._new_lines[key, offset]
+
+    async def new_lines(self, key: str, new: Version, offset: int) -> tuple[NewLines, Digests]:
+        """Returns the bytes of an output from *offset* on, and the checksums of all its bytes."""
+        if (key, offset) in self._new_lines:
+            return self._new_lines[key, offset]
         transfer, attr, pin = self._transfer, new.attr, self._pins.get(key)
         start = max(0, offset - COMPARED_BYTES) if self._is_covered() else offset
         try:
@@ -468,7 +476,7 @@ class Round(Staging):
         if pin is not None and pin.is_lost:
             raise SnapshotOutdated
         lines = NewLines(offset, end[: offset - start], end[offset - start :])
-        await self._writer.append(key, new, lines, digests, check)
+        return self._new_lines.setdefault((key, offset), (lines, digests))
 
     async def _copy(self, key: str, new: Version, source: StoredObject, check: Check) -> None:
         try:
@@ -493,6 +501,13 @@ class Round(Staging):
         self._has_changed = True
         self._publisher.report_progress()
         self._transfer.stored()
+
+    async def keep_copy(self, found: StoredObject) -> None:
+        """Gives an object a spare key, unless it has one."""
+        if self._objects.get(spare_key(found.size, found.mtime_ns, found.key)) is None:
+            await self._save_copy(
+                found, functools.partial(self.require_unchanged, found.key, found)
+            )
 
     async def _delete(self, found: Difference) -> None:
         """Deletes an object, unless it is still needed."""

@@ -1,8 +1,8 @@
 """Changes the names of a cut together, once the store has its contents.
 
 Invariants:
-- The order is: new directories are filled under hidden names, the intent is whole (fs.storage.intents), directories
-  move, and the other keys change as fs.upload.plan says.
+- The order is: new directories are filled under hidden names, the intent is whole (fs.storage.intents), and the names
+  change (fs.upload.moves, fs.upload.switch_order).
 - The checkpoint that a cut replaces leaves after the new manifest (fs.upload.deletions). The intent stays until then.
 - An object in a hidden directory has no record, so its file does not count as stored.
 - A directory that cannot be filled or moved changes file by file in the next round.
@@ -11,21 +11,24 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import stat
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
-from fs.checkpoints.names import is_log
-from fs.checkpoints.records import may_hold_weights, replace, series_id
+from fs.checkpoints.records import SMALL_BYTES, may_hold_weights, replace, series_id
 from fs.keeper.book import KeptSeries
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
-from fs.storage.base import HIDDEN, SPARE, PlainDirectory, StoreError, as_directory
+from fs.policy.series import UploadDecision
+from fs.storage.base import HIDDEN, SPARE, Move, NewLines, PlainDirectory, StoreError, as_directory
 from fs.storage.checksums import Digests
-from fs.storage.directory.directories import STAGING
+from fs.storage.directory.directories import STAGING, is_staged
+from fs.storage.directory.renames import Origins
 from fs.storage.directory.tree import parent_of
-from fs.storage.intents import INTENTS, DirectoryMove, Intent, NameChange, remove_intent
+from fs.storage.directory.updated_files import updates_of
+from fs.storage.intents import INTENTS, Intent, NameChange, remove_intent
 from fs.storage.manifests import spare_key, write_record
 from fs.storage.object_metadata import metadata_of
 from fs.storage.ownership import is_shared
@@ -33,17 +36,19 @@ from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from fs.upload.context import SnapshotOutdated, TransferContext
 from fs.upload.deletions import EarlyDeletions, ReplacedObjects
-from fs.upload.differences import Difference, Differences
-from fs.upload.moves import MovePlanner, moved_row
+from fs.upload.differences import Difference, Differences, Version
+from fs.upload.moves import JobRenames, MovePlanner, moved_row
 from fs.upload.multipart import CompletedParts
 from fs.upload.object_writer import MovedObject, ObjectWriter
 from fs.upload.plan import Plan, make_plan
 from fs.upload.remains import Remains
 from fs.upload.scheduler import KEPT
+from fs.upload.switch_order import SwitchStep, order_steps
 
 log = logging.getLogger("ckptfs.upload")
 
 MAX_CHANGES = 20_000  # of an intent
+MAX_OUTPUT_BYTES = 4 << 20  # of synced files in an intent, beside those that the round has read
 
 
 class SwitchOwner(Protocol):
@@ -80,6 +85,12 @@ class StagedRound(Protocol):
 
     def note_moved(self, found: Difference) -> None: ...
 
+    async def keep_copy(self, found: StoredObject) -> None: ...
+
+    async def new_lines(self, key: str, new: Version, offset: int) -> tuple[NewLines, Digests]: ...
+
+    def require_unchanged(self, key: str, expected: StoredObject | None) -> None: ...
+
 
 class Switch:
     """Takes *unit* to the cut of *own_round*. Raises SnapshotOutdated, KeyRefused."""
@@ -94,8 +105,15 @@ class Switch:
         self._objects = transfer.objects
         self._id = series_id(f"{unit}/{transfer.now_ns()}")
         self._key = f"{INTENTS}{self._id}.json"
-        self._moves: list[DirectoryMove] = []
-        self._filled: dict[str, MovedObject] = {}  # by their final keys
+        self._directory = as_directory(transfer.store)
+        self._requests = int(transfer.caller.limiter.total_tokens)
+        self._moves: list[Move] = []
+        self._filled: dict[str, MovedObject] = {}  # by their hidden keys
+        self._stays: dict[str, UploadDecision] = {}
+        self._moving: dict[str, Difference] = {}  # the uploads that the moves make
+        self._lost: dict[str, StoredObject] = {}  # the objects that the moves remove
+        self._appended: dict[str, int] = {}  # the stored bytes of the outputs that grow in place
+        self._spare_bytes = MAX_OUTPUT_BYTES
         self._new_keys: dict[tuple[int, int], str] = {}  # the first name of each new version
         self._replaced = replaced
         self._leaving: list[tuple[KeptSeries, StoredObject]] = []  # those of them in the intent
@@ -131,23 +149,19 @@ class Switch:
             self._publisher.remains.running.discard(self._key)
 
     async def _run(self, plan: Plan) -> None:
-        directory, rest = as_directory(self._transfer.store), plan
-        if directory is not None and any(found.key.endswith("/") for found in plan.uploads):
-            rest = await self._prepare_directories(directory, plan)
+        self._stays = plan.stays
+        steps = await self._prepare(plan)
         later = await self._later_deletions(plan)
-        if (
-            _needs_intent(len(self._moves), rest, len(later))
-            and (changes := await self._changes_of(rest)) is not None
-        ):
-            await self._write(Intent(1, tuple(self._moves), changes + later, is_whole=True))
-        for move in self._moves:
-            await self._move(move)
-        if self._moves:
-            left = {found.key for found in rest.uploads if found.has_new_contents}
-            async for found in in_slices(plan.uploads):
-                if found.key not in left:
-                    self._round.note_moved(found)
-        await self._round.publish(rest)
+        early, intent = await self._intent_for(steps, later)
+        for step in steps[:early]:
+            await self._take(step)
+        if intent is not None:
+            await self._write(intent)
+        for step in steps[early:]:
+            await self._take(step)
+
+    async def _take(self, step: SwitchStep) -> None:
+        await (self._round.publish(step) if isinstance(step, Plan) else self._move(step))
 
     async def _call(self, request: Callable[[], None]) -> bool:
         """Sends a request about the intent once. A store that fails it still gets the files."""
@@ -166,58 +180,139 @@ class Switch:
         mode = 0o600 if as_directory(store) else 0
         return await self._call(partial(write_record, store, self._key, intent, mode))
 
-    # directories
+    # fs.upload.moves.StoreFacts
 
-    async def _prepare_directories(self, directory: PlainDirectory, plan: Plan) -> Plan:
-        """Finds the moves, and fills the new directories. Returns the plan for all other keys."""
-        transfer, unmovable = self._transfer, self._publisher.unmovable
-        changes = {found.key: found for found in (*plan.first, *plan.last, *plan.uploads)}
-        planner = MovePlanner(self._objects, changes, self._is_obsolete)
-        planner.find_renames(
-            lambda key: key not in unmovable and not transfer.holds(key),
-            lambda key: key in plan.stays or (is_log(key) and transfer.paths.find(key) is not None),
-        )
-        for move in planner.renames:
-            self._moves.append(replace(move, ino=await self._ino_of(directory, move.source)))
-        vacated, new = {move.source for move in self._moves}, {}
-        for top, below in planner.new_directories().items():
-            if top in unmovable or any(one.new is None or one.old for one in below):
-                continue
-            if top in vacated or not await self._ino_of(directory, top):
-                hidden = f"{parent_of(top)}{STAGING}{series_id(self._id + top)[:16]}/"
-                names = tuple(found.key.removeprefix(top) for found in below)
-                new[DirectoryMove(hidden, top, names)] = below
-        if new and await self._write(Intent(1, tuple(new), (), is_whole=False)):
-            for move, below in new.items():
-                with self._or_file_by_file(move):
-                    self._moves.append(replace(move, ino=await self._fill(directory, move, below)))
-                for found in below:
-                    del changes[found.key]
-        if not self._moves:
-            return plan
-        return await run_in_thread(make_plan, changes, {}, transfer.sizes.single_put_bytes)
+    def hidden_name(self, key: str, purpose: str) -> str:
+        return f"{parent_of(key)}{STAGING}{series_id(self._id + key + purpose)[:16]}/"
 
-    def _is_obsolete(self, row: StoredObject) -> bool:
+    def is_obsolete(self, row: StoredObject) -> bool:
+        """Returns whether an object has neither a file under its key, nor a rule that retains it."""
         retention = self._publisher.differences.retention
         may_be_retained = retention.promises.problem or retention.retained_as(row)
         return not may_be_retained and self._transfer.paths.find(row.key) is None
 
-    async def _ino_of(self, directory: PlainDirectory, key: str) -> int:
-        status = await self._transfer.caller.attempt(key, "reading", partial(directory.status, key))
+    def is_staying(self, key: str) -> bool:
+        """Returns whether the cut leaves a key out. An output may be uploaded beside it."""
+        found = self._publisher.differences.at(key)
+        return self._stays.get(key, KEPT) is not KEPT or bool(found and found.new)
+
+    def may_move(self, key: str) -> bool:
+        if (updates := updates_of(self._transfer.store)) and updates.find(key):
+            return False  # its upload looks for the commits of other jobs
+        return key not in self._publisher.unmovable and not self._objects.is_unsure(key)
+
+    async def ino_of(self, key: str) -> int:
+        """Returns the inode of a key in the store, or 0."""
+        assert self._directory is not None
+        request = partial(self._directory.status, key)
+        status = await self._transfer.caller.attempt(key, "reading", request)
         return 0 if status is None else status.st_ino
 
+    async def has_exactly(self, key: str, rows: list[StoredObject]) -> bool:
+        assert self._directory is not None
+        etags = {row.key.removeprefix(key): row.etag for row in rows}
+        request = partial(self._directory.has_exactly, key, etags)
+        return await self._transfer.caller.attempt(key, "reading", request)
+
+    # moves
+
+    async def _prepare(self, plan: Plan) -> list[SwitchStep]:
+        """Finds the moves, fills the new directories, and returns all steps."""
+        job, rest = JobRenames(), plan
+        planner = MovePlanner(self._transfer, {}, job, self)
+        if self._directory and plan.uploads and len(plan.uploads + plan.first + plan.last) > 1:
+            await job.read(self._publisher.differences.book.writers)
+            planner = await self._plan_moves(plan, job)
+            await self._stage(self._directory, planner)
+        if planner.groups or planner.copies:
+            large_bytes = self._transfer.sizes.single_put_bytes
+            rest = await run_in_thread(make_plan, planner.changes, {}, large_bytes)
+            left = {found.key for found in rest.uploads if found.has_new_contents}
+            self._moving = {found.key: found for found in plan.uploads if found.key not in left}
+        deleted = {found.key for found in rest.first}
+        async for found in in_slices(rest.uploads):
+            if found.new and found.old and found.is_output and found.key not in deleted:
+                offset = self._publisher.writer.append_offset(found.key, found.new.attr)
+                if offset is not None and found.old == self._objects.get(found.key):
+                    self._appended[found.key] = offset
+        order = partial(order_steps, backups=planner.backups, appended=self._appended)
+        return await run_in_thread(order, rest, planner.groups, job)
+
+    async def _plan_moves(
+        self, plan: Plan, job: JobRenames, *, may_hide: bool = True
+    ) -> MovePlanner:
+        changes = {found.key: found for found in (*plan.first, *plan.last, *plan.uploads)}
+        planner = MovePlanner(self._transfer, changes, job, self)
+        await planner.plan(may_hide=may_hide)
+        moves = (move for group in planner.groups for move in group.moves)
+        hidden = [move for move in moves if is_staged(move.source) or is_staged(move.key)]
+        if hidden and not await self._write(Intent.of(hidden, (), is_whole=False)):
+            return await self._plan_moves(plan, job, may_hide=False)
+        return planner
+
+    async def _stage(self, directory: PlainDirectory, planner: MovePlanner) -> None:
+        """Does all work that the moves need beforehand, and completes them with their inodes."""
+        inos, origins = {}, Origins()
+        for key, (hidden, below) in planner.fills.items():
+            move = Move(hidden, key, tuple(found.key.removeprefix(key) for found in below))
+            with self._or_file_by_file([move], below):
+                inos[hidden] = await self._fill(directory, move, below)
+        for key in planner.copies:
+            found = planner.changes[key]
+            assert found.new is not None
+            source = self._objects.copy_of(found.new.attr)
+            if source and await self.has_exactly(source.key, [source]):
+                text = await self._round.read(key, found.new.attr)
+                planner.changes[key] = found._replace(new=found.new._replace(text=text))
+        self._lost = {row.key: row for row in planner.lost}
+        needed = [row async for row in in_slices(planner.lost) if self._round.is_needed(row)]
+        for group in planner.groups:
+            for position, move in enumerate(group.moves):
+                origin, etags = origins.of(move.source) or "", move.etags
+                origins.add(move)
+                if origin not in inos:
+                    inos[origin] = await self.ino_of(origin)
+                    needed += await self._needed_in_place(move)
+                if is_staged(origin) and origin != move.source:  # there a job could change it
+                    etags = tuple(self._filled[origin + name].now.etag for name in move.names)
+                group.moves[position] = dataclasses.replace(move, ino=inos[origin], etags=etags)
+            self._moves += group.moves
+        await for_each(list(dict.fromkeys(needed)), self._round.keep_copy, self._requests)
+
+    async def _needed_in_place(self, move: Move) -> list[StoredObject]:
+        """Returns the objects of a move that a reader or a manifest would not find under their new keys."""
+        is_backup = self._publisher.differences.retention.is_backup
+        return [
+            row
+            async for row in in_slices(self._rows_at(move.source))
+            if self._transfer.holds(row.key)
+            or (not move.is_directory and is_backup(row._replace(key=move.key), row))
+        ]
+
+    def _rows_at(self, key: str) -> list[StoredObject]:
+        return list(
+            self._objects.below(key) if key[-1] == "/" else filter(None, [self._objects.get(key)])
+        )
+
+    def _has_changed(self, found: Difference) -> bool:
+        """Returns whether another file or directory has taken a name since the cut."""
+        now = self._transfer.paths.find(found.key)
+        return bool(now and found.new and now.ino != found.new.attr.ino and not found.is_recorded)
+
     @contextlib.contextmanager
-    def _or_file_by_file(self, move: DirectoryMove) -> Iterator[None]:
+    def _or_file_by_file(
+        self, moves: list[Move], contents: Sequence[Difference] = ()
+    ) -> Iterator[None]:
         try:
             yield
         except (StoreError, SnapshotOutdated) as error:
-            log.info("%s goes to the store file by file: %s", move.key, error)
-            self._publisher.unmovable.add(move.key)
+            if isinstance(error, SnapshotOutdated) and any(map(self._has_changed, contents)):
+                raise  # the job has gone on, and its next cut may do better
+            log.info("%s goes to the store file by file: %s", moves[-1].key, error)
+            self._publisher.unmovable.update(move.key for move in moves)
             raise SnapshotOutdated from error
 
-    async def _fill(
-        self, directory: PlainDirectory, move: DirectoryMove, below: list[Difference]
-    ) -> int:
+    async def _fill(self, directory: PlainDirectory, move: Move, below: list[Difference]) -> int:
         """Makes a hidden directory. Returns its inode in the store."""
         put = partial(self._put_hidden, directory, move)
         await self._round.put_private_directories(parent_of(move.key))
@@ -226,26 +321,24 @@ class Switch:
             assert found.new is not None
             if found.key.endswith("/"):
                 await put(found)
-                ino = ino or await self._ino_of(directory, move.source)
+                ino = ino or await self.ino_of(move.source)
             elif found.new.attr.nlink > 1 and not await self._round.parts_of(found):
                 links.append(found)
             else:
                 files.append(found)
-        await for_each(files, put, int(self._transfer.caller.limiter.total_tokens))
+        await for_each(files, put, self._requests)
         await for_each(links, put, 1)
-        if await self._ino_of(directory, move.source) != ino:
+        if await self.ino_of(move.source) != ino:
             raise SnapshotOutdated("another program has moved a directory above it")
         # Another job may have removed it during a pause. Later files then make it again, even with the same inode.
         asking = partial(is_shared, self._transfer.store)
         if await self._transfer.caller.attempt(move.key, "reading", asking):
             for name in move.names:
-                if not await self._ino_of(directory, move.source + name):
+                if not await self.ino_of(move.source + name):
                     raise SnapshotOutdated("another job has removed a part of it")
         return ino
 
-    async def _put_hidden(
-        self, directory: PlainDirectory, move: DirectoryMove, found: Difference
-    ) -> None:
+    async def _put_hidden(self, directory: PlainDirectory, move: Move, found: Difference) -> None:
         assert found.new is not None
         store, key, attr = self._transfer.store, found.key, found.new.attr
         hidden, version = move.source + key.removeprefix(move.key), (attr.ino, attr.version)
@@ -268,8 +361,8 @@ class Switch:
             request = partial(store.put, hidden, data, meta)
         etag = await self._transfer.caller.attempt(key, "uploading", request)
         row = row._replace(etag=etag, at_ns=self._transfer.now_ns())
-        self._filled[key] = MovedObject(hidden, row, digests, entry_id)
-        self._new_keys.setdefault(version, key)
+        self._filled[hidden] = MovedObject(hidden, row, digests, entry_id)
+        self._new_keys.setdefault(version, hidden)
 
     async def _small(self, found: Difference) -> tuple[bytes, dict[str, str], Digests | None]:
         assert found.new is not None
@@ -278,49 +371,82 @@ class Switch:
             data = await self._round.read(found.key, attr) if stat.S_ISREG(attr.mode) else b""
         return await self._publisher.writer.describe(found.key, attr, data)
 
-    async def _move(self, move: DirectoryMove) -> None:
-        await self._round.put_private_directories(parent_of(move.key))
-        if move.is_new:
-            moved = [self._filled[move.key + name] for name in move.names]
-        else:
-            moved = [
-                MovedObject(row.key, moved_row(row, move.source, move.key))
-                async for row in in_slices(list(self._objects.below(move.source)))
-            ]
-        with self._or_file_by_file(move):
-            await self._publisher.writer.move(self._unit, move, moved)
+    async def _move(self, moves: list[Move]) -> None:
+        at: dict[str, list[MovedObject]] = {}  # the objects of each name, after the moves so far
+        wanted: dict[str, StoredObject | None] = {}
+        async for move in in_slices(moves):
+            await self._round.put_private_directories(parent_of(move.key))
+            if is_staged(move.source):
+                moved = [self._filled[move.source + name] for name in move.names]
+            elif move.source in at:
+                moved = at.pop(move.source)
+            else:
+                moved = [MovedObject(row.key, row) for row in self._rows_at(move.source)]
+                wanted.update((one.source, None) for one in moved)
+            if moved and not is_staged(move.key):
+                # the records of a hidden directory have their final keys; the shortest is its own
+                top = min(one.now.key for one in moved) if is_staged(move.source) else move.source
+                at[move.key] = [
+                    one._replace(now=moved_row(one.now, top, move.key))
+                    async for one in in_slices(moved)
+                ]
+                wanted.update((one.now.key, one.now) for one in at[move.key])
+        arrived = {one.now.key: one for moved in at.values() for one in moved}
+        async for key in in_slices(wanted.keys() & self._lost.keys()):
+            self._round.require_unchanged(key, self._lost.pop(key))
+        with self._or_file_by_file(moves):
+            await self._publisher.writer.move(self._unit, moves, wanted, arrived)
+        async for key in in_slices(arrived):
+            if key in self._moving:
+                self._round.note_moved(self._moving.pop(key))
 
     # the intent
 
-    async def _changes_of(self, plan: Plan) -> tuple[NameChange, ...] | None:
-        """Returns the steps of a plan; None if the store lacks contents for them."""
-        changes = [self._deletion(found) for found in plan.first]
-        async for found in in_slices(plan.uploads):
-            if found.has_new_contents and not is_log(found.key):
-                if (change := await self._creation(found)) is None:
-                    return None
-                changes.append(change)
-        named = {change.key for change in changes} | self._filled.keys()
-        async for found in in_slices(plan.last):
-            assert found.old is not None
-            later = self._publisher.differences.of(found.old.ino)
-            is_moving = any(one.new and one.key not in named for one in later)
-            if not (is_moving or found.key.startswith(HIDDEN + "/")):
-                changes.append(self._deletion(found))
-        return tuple(changes)
+    async def _intent_for(
+        self, steps: list[SwitchStep], later: tuple[NameChange, ...]
+    ) -> tuple[int, Intent | None]:
+        """Returns how many steps precede the intent, and the intent; None if it is needless or impossible."""
+        plans = [step for step in steps if isinstance(step, Plan)]
+        if not _needs_intent(len(self._moves), plans, len(later)):
+            return 0, None
+        early, moves, changes = 0, list[Move](), list[NameChange]()
+        named = {found.key for plan in plans for found in plan.uploads} | self._moving.keys()
+        for number, step in enumerate(steps, 1):
+            if not isinstance(step, Plan):
+                moves += (dataclasses.replace(move, after=len(changes)) for move in step)
+                continue
+            changes += map(self._deletion, step.first)
+            async for found in in_slices(step.uploads):
+                if not _is_of_intent(found):
+                    continue
+                if (change := await self._creation(found)) is not None:
+                    changes.append(change)
+                elif found.is_output and not moves:
+                    early = number  # the next owner could not go on behind it
+                else:
+                    return 0, None
+            async for found in in_slices(step.last):
+                assert found.old is not None
+                others = self._publisher.differences.of(found.old.ino)
+                is_moving = any(one.new and one.key not in named for one in others)
+                if not (is_moving or found.key.startswith(HIDDEN + "/")):
+                    changes.append(self._deletion(found))
+        return early, Intent.of(moves, (*changes, *later), is_whole=True)
 
     async def _later_deletions(self, plan: Plan) -> tuple[NameChange, ...]:
         """Returns the steps that remove the replaced checkpoints, pointers first."""
-        if not self._replaced or any(
-            why is not KEPT and not is_log(key) for key, why in plan.stays.items()
+        staying = (key for key, why in plan.stays.items() if why is not KEPT)
+        differences = map(self._publisher.differences.at, staying)
+        if not self._replaced or not all(
+            one and one.is_output and not one.old_names for one in differences
         ):
             return ()  # a pointer that stays may name them
         planned = {found.key for found in (*plan.first, *plan.last, *plan.uploads)}
-        moved = tuple(key for move in self._moves for key in (move.source, move.key))
+        moved = Origins(self._moves)
         for series, rows in self._replaced.items():
             async for row in in_slices(rows):
-                is_free = row.key not in planned and not row.key.startswith(moved)
-                if is_free and self._is_obsolete(row) and not self._transfer.paths.keys(row.ino):
+                is_free = row.key not in planned and moved.of(row.key) == row.key
+                if is_free and self.is_obsolete(row) and not self._transfer.paths.keys(row.ino):
                     self._leaving.append((series, row))
         if len(planned) + len(self._leaving) > MAX_CHANGES:
             self._leaving = []
@@ -343,29 +469,52 @@ class Switch:
         assert found.new is not None
         attr, change = found.new.attr, self._deletion(found)
         version, is_file = (attr.ino, attr.version), stat.S_ISREG(attr.mode)
-        if is_file and (source := self._objects.copy_of(attr)) is not None:
+        if is_file and found.new.text is None and (source := self._objects.copy_of(attr)):
+            sources: tuple[str, ...] = (
+                source.key,
+                spare_key(source.size, source.mtime_ns, source.key),
+            )
             for move in self._moves:
-                if source.key.startswith(move.source):
-                    source = moved_row(source, move.source, move.key)
-                    break
-            sources = source.key, spare_key(source.size, source.mtime_ns, source.key)
+                if source.key == move.source or (
+                    move.is_directory and source.key.startswith(move.source)
+                ):
+                    sources = moved_row(source, move.source, move.key).key, *sources
             meta = metadata_of(attr, self._objects.digests(*version))
             return replace(change, meta=meta, sources=sources, source_etag=source.etag)
         if ready := await self._round.parts_of(found):
-            self._new_keys.setdefault(version, found.key)
             return replace(change, meta=metadata_of(attr, ready.digests), upload_id=ready.upload_id)
-        if not is_file or not attr.size or found.new.text or self._round.has_read(found.key):
+        offset = self._appended.get(found.key)
+        # Only the store can tell whether a file has just grown. So a small one brings all its bytes.
+        if offset is not None and attr.size > SMALL_BYTES and self._has_room(attr.size - offset):
+            lines, digests = await self._round.new_lines(found.key, found.new, offset)
+            return replace(change, meta=metadata_of(attr, digests), data=lines.tail, offset=offset)
+        is_read = not is_file or not attr.size or found.new.text or self._round.has_read(found.key)
+        if is_read or (found.is_synced and self._has_room(attr.size)):
             data, meta, _ = await self._small(found)
             return replace(change, meta=meta, data=data)
         return None
 
+    def _has_room(self, size_bytes: int) -> bool:
+        """Reserves room in the intent, if it has that much."""
+        if size_bytes > min(self._spare_bytes, self._transfer.sizes.single_put_bytes):
+            return False
+        self._spare_bytes -= size_bytes
+        return True
 
-def _needs_intent(moves: int, plan: Plan, later: int) -> bool:
-    """Returns whether a kill between two requests could leave a part of a save."""
-    files = [
-        found for found in plan.uploads if found.has_new_contents and not found.key.endswith("/")
-    ]
-    files = [found for found in files if not is_log(found.key)]
-    deleted = [found for found in (*plan.first, *plan.last) if not found.key.startswith(SPARE)]
-    is_save = moves or any(one.old or may_hold_weights(one.key, one.size) for one in files)
-    return bool(is_save) and 1 < moves + len(files) + len(deleted) + later <= MAX_CHANGES
+
+def _is_of_intent(found: Difference) -> bool:
+    """Lines that the job has not synced may be lost."""
+    return found.has_new_contents and (found.is_synced or not found.is_output)
+
+
+def _needs_intent(moves: int, plans: list[Plan], later: int) -> bool:
+    """Returns whether a kill between two requests could leave a part of a save, or a change without synced bytes."""
+    uploads = (found for plan in plans for found in plan.uploads)
+    files = [found for found in uploads if _is_of_intent(found) and not found.key.endswith("/")]
+    deleted = sum(
+        not one.key.startswith(SPARE) for plan in plans for one in (*plan.first, *plan.last)
+    )
+    is_save = moves or any(
+        one.old or one.is_synced or may_hold_weights(one.key, one.size) for one in files
+    )
+    return bool(is_save) and 1 < moves + len(files) + deleted + later <= MAX_CHANGES

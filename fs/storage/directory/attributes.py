@@ -17,13 +17,13 @@ import hashlib
 import os
 import secrets
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from fs.storage.base import HIDDEN, ObjectInfo
+from fs.storage.base import HIDDEN, Move, ObjectInfo
 from fs.storage.directory.permissions import if_permitted, stored_mode
-from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden, is_record
+from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden, is_record, last_name
 from fs.storage.local_ids import is_real_root, local_gid
 from fs.storage.object_metadata import PREFIX, SYMLINK, parse_metadata
 
@@ -260,24 +260,34 @@ class AttributeTable:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(folder + _sidecar(key, version))
 
+    def forget_all(self, keys: Iterable[str]) -> None:
+        """Removes all sidecar files of some keys."""
+        heads = {_sidecar(key, "") for key in keys}
+        with contextlib.suppress(*MISSING), self._tree.directory(f"{HIDDEN}/meta/") as folder:
+            for entry in os.listdir(folder):
+                if _head_of(entry) in heads:
+                    _remove(folder + entry)
+
     @contextlib.contextmanager
-    def moving(self, source: str, key: str | None, names: Sequence[str]) -> Iterator[None]:
-        """Lets the sidecar files of a directory follow its rename to *key*, or its removal."""
-        heads = {_sidecar(source + name, ""): name for name in names}
+    def moving(self, moves: Sequence[Move]) -> Iterator[MovingSidecars]:
+        """Lets the sidecar files follow some renames."""
         with contextlib.ExitStack() as stack:
-            paths = []
+            folder, entries = b"", []
             with contextlib.suppress(*MISSING):
                 folder = stack.enter_context(self._tree.directory(f"{HIDDEN}/meta/"))
-                for entry in os.listdir(folder):
-                    head, dash, version = entry.partition(b"-")
-                    if (name := heads.get(head + dash)) is not None:
-                        paths.append(folder + entry)
-                        if key is not None:
-                            _duplicate(paths[-1], folder + _sidecar(key + name, "") + version)
-            yield
-            for path in paths:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(path)
+                if any(move.is_directory for move in moves):
+                    entries = os.listdir(folder)
+                else:
+                    entries = [
+                        one for one in self._names_for(moves) if os.path.lexists(folder + one)
+                    ]
+            yield (sidecars := MovingSidecars(folder, entries, moves))
+            sidecars.remove_old()
+
+    def _names_for(self, moves: Sequence[Move]) -> Iterator[bytes]:
+        for key in {key for move in moves for key in (move.source, move.key)}:
+            with contextlib.suppress(*MISSING), self._tree.entry(key) as path:
+                yield from (_sidecar(key, version_of(os.lstat(path))), _sidecar(key, _GROWING))
 
     @property
     def _sidecars(self) -> bytes:
@@ -293,9 +303,65 @@ class AttributeTable:
             return b""
 
 
-def _duplicate(path: bytes, new: bytes) -> None:
+class MovingSidecars:
+    """Gives the sidecar files among *entries* the names that they need during and after some renames.
+
+    A name is still taken if the previous file of a key has the same size and time. `prepare` makes such a one.
+    """
+
+    def __init__(self, folder: bytes, entries: list[bytes], moves: Sequence[Move]) -> None:
+        self._folder = folder
+        self._late: dict[Move, list[tuple[bytes, bytes]]] = {}
+        keys = (
+            top + name for move in moves for top in (move.source, move.key) for name in move.names
+        )
+        # by head and version: the file that has these attributes at first
+        originals: dict[bytes, dict[bytes, bytes]] = {_sidecar(key, ""): {} for key in keys}
+        self._old = {entry for entry in entries if _head_of(entry) in originals}
+        for entry in self._old:
+            originals[_head_of(entry)][entry.removeprefix(_head_of(entry))] = entry
+        for move in moves:
+            late, is_discarded = [], last_name(move.key).startswith(HIDDEN.encode())
+            for name in move.names:
+                source, head = _sidecar(move.source + name, ""), _sidecar(move.key + name, "")
+                originals[head], originals[source] = {} if is_discarded else originals[source], {}
+                for version, original in originals[head].items():
+                    if head + version in self._old:
+                        late.append((source + version, head + version))
+                    else:
+                        _duplicate(folder + original, folder + head + version)
+                        self._old.add(head + version)
+            if late:
+                self._late[move] = late
+        self._old -= {head + version for head in originals for version in originals[head]}
+        # a directory can have the attributes of its predecessor for a moment
+        self.are_ready = all(
+            new.endswith(b"directory") for late in self._late.values() for _, new in late
+        )
+
+    def prepare(self, move: Move, path: bytes) -> None:
+        """Call it just before a rename to *path*."""
+        for old, new in self._late.get(move, ()):
+            if move.replaces:
+                _remove(path)  # it must not have the checksums of its successor
+            _duplicate(self._folder + old, self._folder + new)
+
+    def remove_old(self) -> None:
+        for entry in self._old:
+            _remove(self._folder + entry)
+
+
+def _head_of(entry: bytes) -> bytes:
+    return entry[: entry.find(b"-") + 1]
+
+
+def _remove(path: bytes) -> None:
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(new)
+        os.unlink(path)
+
+
+def _duplicate(path: bytes, new: bytes) -> None:
+    _remove(new)
     try:
         os.link(path, new, follow_symlinks=False)
     except OSError:  # no hard links here, or the file of another user

@@ -3,7 +3,7 @@
 Invariants:
 - A directory is an object, unless it is marked as implicit: the store has created it for a file, or was to delete it
   while it had files. Only such a directory is removed together with its last file.
-- Only empty directories are removed.
+- Only empty directories are removed. The deleted files that NFS keeps while they are open do not count.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import secrets
 import shutil
 import stat
@@ -21,9 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from fs.storage.base import (
     ABSENT,
     HIDDEN,
-    KeyTaken,
     Meta,
-    ObjectMissing,
     StoreRefused,
     require_etag,
 )
@@ -46,6 +45,12 @@ from fs.storage.object_metadata import parse_metadata
 
 STALE_S = 24 * 3600.0
 STAGING = f"{HIDDEN}.new-"  # begins the name of a staging directory outside of the hidden folder
+SILLY_NAME = re.compile(rb"\.nfs[0-9a-f]{16,}")  # of a deleted file that is still open
+
+
+def is_staged(key: str) -> bool:
+    """Returns whether a key is the hidden name of something that a switch fills or discards."""
+    return last_name(key).startswith(STAGING.encode())
 
 
 class Directories:
@@ -123,35 +128,33 @@ class Directories:
                 self._mark_implicit(path, key)
                 sync_parent(path)
 
-    def rename(self, source: str, key: str, names: Sequence[str]) -> None:
-        """Renames a directory to a free key. Raises ObjectMissing, KeyTaken."""
-        with self.lock, contextlib.ExitStack() as stack:
-            try:
-                stack.enter_context(self._tree.directory(source))
-            except MISSING as error:
-                raise ObjectMissing("no such directory") from error
-            old = stack.enter_context(self._tree.entry(source))
-            new = stack.enter_context(self._tree.entry(key, self.make_implicit))
-            if os.path.lexists(new):
-                raise KeyTaken(f"{key} exists")
-            with self._attributes.moving(source, key, names):
-                try:
-                    os.rename(old, new)
-                except OSError as error:
-                    if error.errno in (errno.EXDEV, errno.EBUSY, errno.EACCES, errno.EPERM):
-                        raise KeyTaken(f"it cannot move to {key}: {error.strerror}") from error
-                    raise
-                sync_parent(new)
-            if parent_of(source) != parent_of(key):
-                self.prune(old, source)
-
     def remove_staged(self, prefix: str, names: Sequence[str]) -> None:
-        if not last_name(prefix).startswith(STAGING.encode()):
+        if not is_staged(prefix):
             raise StoreRefused("it is no hidden directory")
         with contextlib.suppress(*MISSING), self._tree.entry(prefix) as path:
-            if stat.S_ISDIR(os.lstat(path).st_mode):
-                with self._attributes.moving(prefix, None, names):
-                    shutil.rmtree(path)
+            status, before = os.lstat(path), os.stat(parent := os.path.dirname(path))
+            if stat.S_ISDIR(status.st_mode):
+                shutil.rmtree(path, ignore_errors=True)
+                if os.path.lexists(path):  # NFS keeps the files that are open
+                    self._move_to_trash(path)
+                self._attributes.forget_all(prefix + name for name in names)
+            else:
+                os.unlink(path)
+            with if_permitted():  # scripts choose a run with `ls -t`
+                os.utime(parent, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    def _move_to_trash(self, path: bytes, *, only_if_deleted: bool = False) -> bool:
+        """Leaves a directory to `sweep`. *only_if_deleted*: returns False unless all its files are deleted ones."""
+        if only_if_deleted and not _has_only_deleted(path):
+            return False
+        with self._tree.hidden("tmp/") as folder:
+            os.mkdir(trash := folder + secrets.token_hex(16).encode(), 0o700)
+            with descriptor(trash, os.O_DIRECTORY) as fd:
+                os.rename(path, moved := path_of(fd) + b"deleted")
+                if only_if_deleted and not _has_only_deleted(moved):
+                    os.rename(moved, path)  # another program has just added a file
+                    return False
+        return True
 
     def set_time(self, key: str, mtime_ns: int) -> None:
         """Sets the modification time of a directory, if it exists."""
@@ -188,7 +191,11 @@ class Directories:
         except OSError as error:
             if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
-            return False
+            try:
+                if is_hidden(key) or not self._move_to_trash(path, only_if_deleted=True):
+                    return False
+            except OSError:
+                return False
         self._attributes.forget(key, version_of(status))
         return True
 
@@ -314,6 +321,11 @@ def _create_inside(home: bytes, path: bytes) -> None:
         _try(os.rmdir, inside)
         with if_permitted():  # scripts choose a checkpoint with `ls -t`
             os.utime(home, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def _has_only_deleted(path: bytes) -> bool:
+    with os.scandir(path) as entries:
+        return all(SILLY_NAME.fullmatch(entry.name) for entry in entries)
 
 
 def _try(remove: Callable[[bytes], None], path: bytes) -> None:

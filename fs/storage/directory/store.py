@@ -27,6 +27,7 @@ from fs.storage.base import (
     BodyReader,
     Limits,
     Meta,
+    Move,
     NewLines,
     ObjectChanged,
     ObjectInfo,
@@ -55,6 +56,7 @@ from fs.storage.directory.open_object import OpenObject
 from fs.storage.directory.outside_changes import OutsideChanges, is_foreign
 from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import copy_acls
+from fs.storage.directory.renames import Renames
 from fs.storage.directory.shared_logs import SharedLogs, is_mixed
 from fs.storage.directory.shared_syncs import SharedSyncs
 from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
@@ -77,6 +79,7 @@ class DirectoryStore:
         self._attributes = attributes = AttributeTable(tree, use_xattrs=use_xattrs)
         self._directories = Directories(tree, attributes)
         self._files = AtomicFiles(tree, attributes, self._directories)
+        self._renames = Renames(tree, attributes, self._directories)
         self._uploads = MultipartFiles(tree, self._directories)
         self._outside = OutsideChanges(tree, attributes)
         self._shared_logs = SharedLogs(attributes)
@@ -249,10 +252,20 @@ class DirectoryStore:
         with self._errors("appending to", key), self._tree.entry(key) as path:
             self._shared_logs.add(path, key, lines, etag)
 
-    def rename(self, source: str, key: str, names: Sequence[str]) -> None:
-        with self._errors("renaming", source):
-            self._tree.check_key(key)
-            self._directories.rename(source, key, names)
+    def rename(self, moves: Sequence[Move]) -> None:
+        with self._errors("renaming", moves[0].source):
+            for move in moves:
+                self._tree.check_key(move.key)
+            self._renames.rename(moves)
+
+    def count_done(self, moves: Sequence[Move]) -> int:
+        with self._errors("renaming", moves[0].source):
+            return self._renames.count_done(moves)
+
+    def has_exactly(self, key: str, etags: Mapping[str, str]) -> bool:
+        with self._errors("reading", key), contextlib.suppress(*MISSING, PermissionError):
+            return self._renames.has_exactly(key, etags)
+        return False
 
     def remove_staged(self, prefix: str, names: Sequence[str]) -> None:
         with self._errors("removing", prefix):

@@ -128,7 +128,11 @@ class PlainStore(WithoutMount):
         facts.rotated += lessons.rotated if lessons else ()
         self._add_notes(facts)
         for intent in filter(None, self.intents):
-            files = [change for change in intent.changes if change.meta and not is_log(change.key)]
+            files = [
+                change
+                for change in intent.changes
+                if change.meta and change.offset is None and not is_log(change.key)
+            ]
             left = [change for change in files if self._is_left(change)]
             facts.writing += [change.key for change in left if not self._status(change.key)]
             if 0 < len(left) < len(files):

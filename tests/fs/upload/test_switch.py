@@ -12,7 +12,7 @@ import trio
 
 from fs.checkpoints.records import replace
 from fs.checkpoints.saves import SaveHistory
-from fs.storage.base import HIDDEN, OWNER_KEY, StoreError
+from fs.storage.base import HIDDEN, OWNER_KEY, Move, StoreError
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, finish_intents
@@ -50,10 +50,13 @@ class Mortal:
             self.left -= name in CHANGES
             if self.left < 0:
                 raise StoreError("the node is lost")
-            is_weights = name != "delete" and arguments[0].endswith(".pt")
+            is_weights = name not in ("delete", "rename") and arguments[0].endswith(".pt")
             if is_weights and self.room and len(files_of(self.store)) >= self.room:
                 raise StoreError(os.strerror(errno.EDQUOT))
-            self.calls.append((name, *arguments[:2]))
+            if name == "rename":
+                self.calls += ((name, move.source, move.key) for move in arguments[0])
+            else:
+                self.calls.append((name, *arguments[:2]))
             return found(*arguments)
 
         return request if name in (*CHANGES, "put_part") else found
@@ -142,7 +145,8 @@ def test_the_next_owner_finds_one_cut(tmp_path, name, kind):
         finished += left != found
         if mortal.left >= 0:
             break
-    assert finished and is_after
+    is_one_request = name in ("a swap", "a chain") and kind != "bucket"  # see test_killed_switch.py
+    assert is_after and bool(finished) != is_one_request
 
 
 def interrupted(tmp_path):
@@ -279,7 +283,7 @@ def test_the_next_elected_node_finds_the_objects_of_a_renamed_directory(tmp_path
             await node.drained()
         ino = (await node.find("x/rows.dat")).ino
         await play(node, "x>y", files)
-        mortal.store.rename("x/", "y/", ["", "rows.dat"])
+        mortal.store.rename([Move("x/", "y/", ("", "rows.dat"), mortal.store.status("x/").st_ino)])
         with node.index.transaction():
             node.index.set_cached(ino, 0, 0)
             for key in ("x/", "x/rows.dat", "y/", "y/rows.dat"):

@@ -37,7 +37,7 @@ _CHANGES = {
     "complete": 0,
     "delete": 0,
     "copy": 1,
-    "rename": 1,
+    "rename": 0,
 }  # -> position of the changed key
 _REQUESTS = {*_CHANGES, "head", "start", "put_part", "abort", "parts", "uploads", "complete_as"}
 
@@ -85,7 +85,13 @@ class WatchedStore:
             history.counts["requests"] += 1
             key = args[_CHANGES[name]] if name in _CHANGES else MANIFESTS
             if name == "rename":
-                history.note_change(name, *(top + one for top in args[:2] for one in args[2]))
+                keys = (
+                    top + one
+                    for move in key
+                    for top in (move.source, move.key)
+                    for one in move.names
+                )
+                history.note_change(name, *keys)
             elif not (key.startswith(MANIFESTS) or STAGING in key):
                 history.note_change(name, key)
             history.fail_at_random(f"the answer to {name} is lost")
