@@ -148,6 +148,17 @@ def is_open_for_writing(fd: int) -> bool:
     return False
 
 
+def is_only_open(fd: int) -> bool:
+    """Returns whether a write lease proves that nobody else has the file of *fd* open or mapped."""
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    except OSError:
+        return False
+    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return True
+
+
 def _call(name: str, result_type: type, *arguments: object) -> int:
     function = getattr(libc, name, None)
     if function is None and name in _SYSCALL_NUMBERS:

@@ -32,6 +32,7 @@ from fs.types import BLOCK_BYTES, Attr
 DIRECTORY = "changes"
 MAX_BYTES = 64 << 20  # of one file's steps: two million writes, or 32 GiB of mapped pages
 BASE_SHARE = 4  # a base takes at most this part of the free memory
+GRAIN_BYTES = 64 << 10
 _HEADER = struct.Struct("<BQQIII")  # a Step, with the length of its last field
 
 
@@ -82,6 +83,7 @@ class Changes:
         self._arena = open_files.arena
         self._directory = open_files.arena.root / DIRECTORY
         self._files: dict[int, _ChangedFile] = {}
+        self._written: dict[int, Ranges] = {}  # see `take_written`
         self._lock = threading.Lock()
         self.in_passthrough: set[int] = set()  # open files, as the session reports them
 
@@ -117,7 +119,7 @@ class Changes:
 
     def end(self, ino: int) -> None:
         """Forgets a file after its last writer."""
-        self.reset(ino)
+        self._forget_all(ino)
         with self._lock:
             self._files.pop(ino, None)
 
@@ -148,6 +150,7 @@ class Changes:
     def add(self, ino: int, step: Step) -> None:
         """Records a change that has just been made."""
         with self._lock:
+            self._note_written(ino, step)
             if (file := self._files.get(ino)) is None:
                 return
             if file.front is not None and step.kind == StepKind.WRITE and step.start <= file.front:
@@ -240,11 +243,42 @@ class Changes:
             self._end_front(ino, file := self._files.get(ino) or _ChangedFile())
             return bytes(file.steps)
 
+    # ranges for the copy at an fsync (replicator.fallback.sync_order)
+
+    def take_written(self, ino: int) -> Ranges | None:
+        """Returns the ranges that have changed since the last call, except for appended bytes. None: unknown."""
+        self._check_written(ino)
+        with self._lock:
+            if ino in self._files:
+                self._files[ino].closes += 1  # a running store is then recorded again
+            written, self._written[ino] = self._written.get(ino), Ranges()
+        return written
+
+    def forget_written(self, ino: int) -> None:
+        with self._lock:
+            self._written.pop(ino, None)
+
+    def _note_written(self, ino: int, step: Step) -> None:
+        if ino not in self._written:
+            return
+        if step.kind in (StepKind.EMPTY, StepKind.UNKNOWN, StepKind.NOTICE):
+            del self._written[ino]
+        elif step.start != step.stop:
+            start, stop = sorted((step.start, step.stop))
+            # coarse ranges stay few
+            self._written[ino].add(start - start % GRAIN_BYTES, stop + -stop % GRAIN_BYTES)
+
+    def _check_written(self, ino: int) -> None:
+        is_appended = self.only_appends(ino) and not self._open_files.may_be_mapped(ino)
+        if not (is_appended or self.sees_writes(ino)):
+            self.forget_written(ino)
+
     # publishing
 
     @contextlib.asynccontextmanager
     async def publishing(self, ino: int) -> AsyncIterator[None]:
         """Surrounds the publication of a file's present generation. After an exception, its changes remain."""
+        self._check_written(ino)
         file = self._files.get(ino) or _ChangedFile()
         with self._lock:
             self._end_front(ino, file)
@@ -273,6 +307,10 @@ class Changes:
 
     def reset(self, ino: int) -> None:
         """Notes that a file has just the bytes of a published version."""
+        self.forget_written(ino)
+        self._forget_all(ino)
+
+    def _forget_all(self, ino: int) -> None:
         if (file := self._files.get(ino)) is not None:
             file.front = None
             self._forget(ino, file, file.generation)

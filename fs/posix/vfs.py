@@ -93,7 +93,10 @@ class CopyChecks(Protocol):
     """Delays calls until the copies of a file, in the store or on other nodes, allow them. Raises FsError."""
 
     async def wait_fsync(self, ino: int) -> None:
-        """Waits in fsync(2) for the copies that the rules require."""
+        """Waits in fsync(2) for the copies that the rules and the order of changes require."""
+
+    async def keep_order(self, ino: int, uid: int, *, is_renamed: bool) -> None:
+        """Waits until other nodes have the synced bytes that a user's change must not pass. *ino*: 0 if it is new."""
 
     async def check_contents(self, attr: Attr, flags: int) -> None:
         """Checks a file of a cluster, or on the local disk, before an open that keeps its contents."""
@@ -258,6 +261,7 @@ class Vfs:
 
     async def setattr(self, ino: int, change: Change, op: Op) -> Attr:
         """Implements chmod, chown, truncate and utimens, in any combination."""
+        await self._keep_order(self.index.attr(ino), op)
         if change.size != 0:
             await self._before_change(self.index.attr(ino), op)
         attr = self._attr_with_contents(ino)
@@ -299,6 +303,13 @@ class Vfs:
     async def _before_change(self, attr: Attr | None, op: Op) -> None:
         if self._copies is not None and attr is not None and not op.resent:
             await self._copies.before_change(attr)
+
+    async def _keep_order(
+        self, attr: Attr | None, op: Op | None = None, *, is_renamed: bool = False
+    ) -> None:
+        """Precedes each change that other nodes see. Without *op*, the owner of the file makes it."""
+        if self.shared is not None and self._copies is not None and (user := op or attr):
+            await self._copies.keep_order(attr.ino if attr else 0, user.uid, is_renamed=is_renamed)
 
     def _notice_change(self, current: Attr) -> None:
         """Notes that the contents have changed, before new attributes hide it.
@@ -487,6 +498,7 @@ class Vfs:
     async def _create_entry(
         self, parent: int, name: bytes, new: Attr, op: Op, target: bytes | None = None
     ) -> Attr:
+        await self._keep_order(None, op)
         await self.admit_name(parent, name, op, is_directory=stat.S_ISDIR(new.mode))
         is_file = stat.S_ISREG(new.mode)
         inserted = self._create_backing_file if is_file else lambda ino: self.arena.now_ns()
@@ -519,6 +531,7 @@ class Vfs:
 
     async def link(self, ino: int, parent: int, name: bytes, op: Op) -> Attr:
         """Adds a name to an inode, also to an open one that has none (O_TMPFILE)."""
+        await self._keep_order(self.index.attr(ino), op)
         await self._before_change(self.index.attr(ino), op)
         await self.admit_name(parent, name, op)
         attr = await self.catalog.link(ino, parent, name, self.arena.now_ns(), op)
@@ -526,12 +539,14 @@ class Vfs:
 
     async def unlink(self, parent: int, name: bytes, op: Op) -> None:
         """Removes a name. If it was the last one and the file is not open, the memory is free on return."""
+        await self._keep_order(self.index.child(parent, name), op)
         queued = self.arena.reclaimer.queued
         attr = await self.catalog.unlink(parent, name, self.arena.now_ns(), op)
         self.on_name_removed(attr)
         await self._wait_freed(queued, op)
 
     async def rmdir(self, parent: int, name: bytes, op: Op) -> None:
+        await self._keep_order(None, op)
         attr = await self.catalog.rmdir(parent, name, self.arena.now_ns(), op)
         self.on_name_removed(attr)
 
@@ -544,6 +559,7 @@ class Vfs:
         require_unreserved(destination, op.uid)
         if flags & RENAME_EXCHANGE:
             require_unreserved(source, op.uid)
+        await self._keep_order(self.index.child(*source), op, is_renamed=True)
         await self._before_change(self.index.child(*source), op)
         now_ns = self.arena.now_ns()
         await self.catalog.prepare_rename(source, destination, flags, op)
@@ -757,8 +773,17 @@ class Vfs:
 
     async def flush_open(self, ino: int) -> None:
         """Gives the contents of an open file a new version if they have changed."""
+        await self._keep_order(self.index.attr(ino))
         await self._check_written(ino)
         await self._finish_version(ino, mapped=False)
+
+    async def finish_unseen_sync(self, ino: int) -> None:
+        """Gives a version to bytes that a program may have synced without a request: by O_SYNC, or by msync(2)."""
+        await self.wait_finished(ino)
+        if (attr := self.index.attr(ino)) is not None and self.open_files.has_writers(ino):
+            await self._written.find_stores(attr)
+            await self._check_written(ino)
+            await self._finish_version(ino, mapped=False)
 
     async def _note_usage(self, ino: int, *, is_sync: bool) -> None:
         if self._cache is not None and (attr := self.index.attr(ino)) is not None:
@@ -769,6 +794,7 @@ class Vfs:
         ino = fh & FH_INO_MASK
         await self._note_usage(ino, is_sync=True)
         if fh & FH_WRITABLE or self.open_files.has_writers(ino):  # any descriptor syncs all writes
+            await self._keep_order(self.index.attr(ino))
             await self._check_written(ino)
             # stores through a mapping do not change the mtime, but must be replicated or uploaded too
             mapped = self._copies is not None and self.open_files.may_be_mapped(ino)

@@ -336,6 +336,12 @@ class Copies(CacheOwner):
 
     def note_written(self, ino: int) -> None:
         self._kernel.note_written(ino)
+        if self._cluster is not None:
+            self._cluster.replicas.sync_order.note_written(ino)
+
+    async def keep_order(self, ino: int, uid: int, *, is_renamed: bool) -> None:
+        if self._cluster is not None:
+            await self._cluster.checks.keep_order(ino, uid, is_renamed=is_renamed)
 
     async def wait_fsync(self, ino: int) -> None:
         if self._uploads is not None and self._uploads.schedule.waits_for_durable(ino):

@@ -5,6 +5,7 @@ Invariants:
 - A copy is finished even if the log gets newer versions meanwhile, and then is the previous copy for the next one. So
   a holder advances however often the log is closed.
 - The larger a log, the longer the pause between two copies, because both nodes compute the checksums of all of it.
+- For the same reason, a copy that fsyncs patch (replicator.fallback.synced_copies) is verified only when they pause.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import contextlib
 import errno
 import logging
 import os
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from weakref import WeakValueDictionary
 
@@ -25,8 +27,10 @@ from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.etcd import EtcdError
+from replicator.fallback.pieces import Pieces
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.previous_logs import PreviousCopy
+from replicator.metadata.previous_logs import MAX_SYNCED, PreviousCopy, goes_on
+from replicator.metadata.records import Record
 from replicator.replication.drafts import Draft
 from replicator.replication.locations import ReplicaLocations
 from replicator.replication.replica_space import ReplicaSpace
@@ -34,7 +38,8 @@ from replicator.replication.replica_space import ReplicaSpace
 log = logging.getLogger("ckptfs.logs")
 
 HASHED_BYTES_PER_S = 128 << 20  # for one log, on average
-MAX_PAUSE_S = 20.0
+MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 20.0
+NO_FURTHER_PAUSE = 1 << 63  # above all versions
 
 
 class LogCopier:
@@ -57,6 +62,9 @@ class LogCopier:
         self._space = space
         self._drop_blocks = drop_blocks
         self._next_s: dict[InodeNumber, float] = {}
+        # large files that fsyncs patch: the last version whose copy has waited for one
+        self._patched: OrderedDict[InodeNumber, int] = OrderedDict()
+        self._pieces: dict[InodeNumber, tuple[int, Pieces]] = {}  # by the version of the copy
         self._locks: WeakValueDictionary[InodeNumber, trio.Lock] = WeakValueDictionary()
 
     def lock(self, number: InodeNumber) -> trio.Lock:
@@ -65,7 +73,68 @@ class LogCopier:
 
     def pause_s(self, number: InodeNumber) -> float:
         """Returns how long the next copy of a file has to wait."""
+        record = self._inodes.cache.published(number) if number in self._patched else None
+        if record is not None and record.version > self._patched[number]:
+            # the request of its fsync may be on its way
+            if goes_on(record) and self._previous.get(number) is not None:
+                self._pause(record)
+            self._patched[number] = NO_FURTHER_PAUSE
         return max(0.0, self._next_s.get(number, 0.0) - trio.current_time())
+
+    def note_fsync(self, record: Record) -> None:
+        """Leaves the next versions of a file to the patches of its fsyncs."""
+        self._pause(record)
+        self._patched[record.ino] = record.version
+        self._patched.move_to_end(record.ino)
+        if len(self._patched) > MAX_SYNCED:
+            number, _ = self._patched.popitem(last=False)
+            self._pieces.pop(number, None)
+            self._next_s.pop(number, None)
+
+    def note_replica(self, record: Record) -> None:
+        """Notes that this node has a version, so that the copy of the next one may wait for an fsync again."""
+        if record.ino in self._patched:
+            self._patched[record.ino] = record.version
+
+    def _pause(self, record: Record) -> None:
+        pause_s = min(MAX_PAUSE_S, MIN_PAUSE_S + record.size / HASHED_BYTES_PER_S)
+        self._next_s[record.ino] = trio.current_time() + pause_s
+
+    def pieces_of(self, copy: PreviousCopy) -> Pieces:
+        """Returns the known checksums of a copy, or of a prefix."""
+        version, pieces = self._pieces.get(copy.number, (0, Pieces()))
+        return pieces if version == copy.version else Pieces()
+
+    def note_pieces(self, copy: PreviousCopy, pieces: Pieces) -> None:
+        if copy.number in self._patched:
+            self._pieces[copy.number] = copy.version, pieces
+
+    def is_patched(self, record: Record) -> bool:
+        """Returns whether the previous copy of a file may have all bytes of its version."""
+        copy = self._previous.get(record.ino)
+        return copy is not None and copy.is_synced and copy.size == record.size
+
+    async def confirm(self, attr: Attr) -> bool:
+        """Caches a patched copy that has the checksums of its file. Returns False if it has others. Raises FsError."""
+        number = self._inodes.ino(attr.ino)
+        copy, expected = self._previous.get(number), self._locations.digests(attr.ino, attr.version)
+        if copy is None or expected is None:
+            return False
+        digests = None
+        # without the lock, so that no fsync waits for it
+        with contextlib.suppress(OSError, EOFError), self._previous.path(copy).open("rb") as file:
+            digests, _ = await run_in_thread(hash_file, file.fileno(), copy.size)
+        async with self.lock(number):
+            now = self._index.attr_by_number(number)
+            if self._previous.get(number) != copy or now is None or now.version != attr.version:
+                return True  # the copier begins again
+            if digests != expected:
+                self._pieces.pop(number, None)
+                return False
+            with _as_fs_error():
+                self._previous.rename(copy, verified := copy._replace(version=attr.version))
+            self.note_pieces(verified, self.pieces_of(copy))
+            return self.install(number)
 
     async def copy(self, number: InodeNumber) -> None:
         """Copies the current version of a log from another node. Raises FsError."""
@@ -97,6 +166,7 @@ class LogCopier:
         if wanted.is_log and start and start.is_log and start.size <= info.size and has_checksums:
             with contextlib.suppress(TransferDamaged):  # the log was overwritten
                 await self._build(wanted, start, info)
+                self.note_pieces(wanted, self.pieces_of(start))
                 return info
         await self._build(wanted, None, info)
         return info

@@ -36,12 +36,13 @@ from replicator.fallback.plan import (
     Offer,
     Unit,
     find_units,
+    plan_synced,
     plan_unit,
 )
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.inode_writer import HolderChooser
 from replicator.metadata.origins import pack_origin
-from replicator.metadata.previous_logs import PreviousCopy
+from replicator.metadata.previous_logs import PreviousCopy, goes_on
 from replicator.metadata.records import (
     FALLBACK_MARK,
     Place,
@@ -119,7 +120,9 @@ class LostFiles:
         if file.is_log:
             return True
         is_allowed = self._grouping.policy.rule_for(file.key).rule.on_loss != "fail"
-        return file.may_fall_back and is_allowed and not is_aside(file.key)
+        own = self._previous.offered(file.record.ino)
+        may_be_synced = goes_on(file.record) or (own is not None and own.is_synced)
+        return (file.may_fall_back or may_be_synced) and is_allowed and not is_aside(file.key)
 
     # opens
 
@@ -274,7 +277,7 @@ class LostFiles:
         files = {file.record.ino: file for file in unit.files}
         records = await self.find_lost([file.record for file in files.values()])
         lost = [files[record.ino] for record in records]
-        if not lost or not all(map(self._may_fall_back, lost)):
+        if not (allowed := list(filter(self._may_fall_back, lost))):
             return
         async with contextlib.AsyncExitStack() as locks:
             for number in sorted(files if unit.is_database else (each.ino for each in records)):
@@ -282,8 +285,15 @@ class LostFiles:
             current = filter(None, (self._cache.published(record.ino) for record in records))
             if [each.version for each in current] != [each.version for each in records]:
                 raise StoreError("another task was first")
-            offers: Contents = {file.record.ino: await self._offers.newest(file) for file in lost}
-            plan = offers if may_be_empty else plan_unit(unit, offers)
+            offers: Contents = {
+                file.record.ino: await self._offers.newest(file) for file in allowed
+            }
+            is_whole = allowed == lost and all(
+                file.may_fall_back or plan_synced([file], offers) for file in lost
+            )
+            plan = offers if may_be_empty else plan_unit(unit, offers) if is_whole else {}
+            if not plan and not unit.is_database:
+                plan = plan_synced(lost, offers)
             changes = [
                 (files[ino].record, await self._prepare(files[ino].record, offer))
                 for ino, offer in plan.items()
@@ -292,7 +302,7 @@ class LostFiles:
             may_return = len({arena_of(record.version) for record, _ in changes}) == 1
             for start in range(0, len(changes), FILES_PER_TXN):
                 await self._publish(changes[start : start + FILES_PER_TXN], may_return=may_return)
-            if not changes and len(files) > 1 and any(offers.values()):
+            if is_whole and not changes and len(files) > 1 and any(offers.values()):
                 log.warning(
                     "%s is lost, and its older copy would not fit the files that were saved with it; "
                     "bring back the node that wrote it, or write it again",
@@ -350,7 +360,7 @@ class LostFiles:
             raise StoreError("another node was first")
         for lost, copy in changes:
             self._copier.install_fallback(copy.number)
-            if lost.is_log:
+            if lost.is_log and copy.size != lost.size:
                 reason = (
                     f"its node has died; the log continues after {copy.size} of {lost.size} bytes"
                 )

@@ -19,7 +19,7 @@ from replicator.metadata.previous_logs import PreviousCopy
 from replicator.metadata.records import Record
 from replicator.metadata.versions import closed_ns
 from replicator.replication.locations import ReplicaLocations
-from replicator.transport.messages import PreviousRequest
+from replicator.transport.messages import PreviousRequest, Refused
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 ANSWER_S = 3.0
@@ -39,7 +39,9 @@ class Offers:
         self._has_store = has_store
 
     def answer(self, request: PreviousRequest) -> PreviousCopy | None:
-        return self._previous.get(request.previous_of)
+        if self._previous.is_changing(request.previous_of):
+            raise Refused("the copy is being patched", retry=True)
+        return self._previous.offered(request.previous_of)
 
     async def newest(self, file: File) -> Offer | None:
         """Returns the newest contents that are left of a lost file, preferably those on this node."""
@@ -47,9 +49,10 @@ class Offers:
         others = sorted({*record.holders} & names.keys() - {self._inodes.me.arena})
         offers = [await self.of_node(names[arena], record) for arena in others]
         offers += [await self._of_object(key, record) for key in self._object_keys(file)]
-        if (own := self._previous.get(record.ino)) is not None:
-            offers.insert(0, Offer(own))
-        return max(filter(None, offers), key=lambda offer: offer.closed_ns, default=None)
+        if (own := self._previous.offered(record.ino)) is not None:
+            offers.insert(0, Offer(own, is_synced=own.is_synced))
+        newest = max(filter(None, offers), key=lambda offer: offer.closed_ns, default=None)
+        return newest and newest._replace(is_synced=any(one and one.is_synced for one in offers))
 
     async def of_node(self, node: str, record: Record) -> Offer | None:
         ask, request = self._peers.ask, PreviousRequest(record.ino)
@@ -58,7 +61,7 @@ class Offers:
         )
         if copy is None or copy.number != record.ino:
             return None
-        return Offer(copy, PeerKey(node, record.ino, copy.version).text())
+        return Offer(copy, PeerKey(node, record.ino, copy.version).text(), copy.is_synced)
 
     async def has(self, replica: PeerKey) -> bool:
         """Asks a node for the first byte of a replica."""

@@ -4,12 +4,14 @@ Invariants:
 - Files that must fit each other form a *unit*, which goes back wholly or not at all: a database with its sidecars, or
   the files of one save. A log, a table that is changed in place, and a small file without a save stand alone.
 - Only a version that has replaced other contents goes back. A new file does not become a deleted one of its name.
+- A file whose fsyncs have waited for a copy goes back to that copy, whatever its name: a power cut could do the same.
 - The keeper alone brings back checkpoints that it knows by name: they can span directories and nodes.
 """
 
 from __future__ import annotations
 
 import bisect
+import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -18,9 +20,10 @@ from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import may_hold_weights
 from fs.checkpoints.writes import Write, role_in_job
 from fs.metadata.sidecars import WRITE_AHEAD_LOGS, database_of
+from fs.metadata.usage import Usage, usage_in
 from fs.types import InodeNumber
 from replicator.metadata.origins import Origin
-from replicator.metadata.previous_logs import PreviousCopy
+from replicator.metadata.previous_logs import PreviousCopy, goes_on
 from replicator.metadata.records import Record
 from replicator.metadata.versions import arena_of, closed_ns
 
@@ -57,8 +60,13 @@ class File(NamedTuple):
 
     @property
     def is_log(self) -> bool:
-        """Whether its writer only appended, or a job would append to it."""
-        return self.record.is_log or is_log(self.key)
+        """Whether its writer only appended."""
+        return self.record.is_log
+
+    @property
+    def is_output(self) -> bool:
+        """Whether its writers go on between its versions, and it is not half of a save."""
+        return Usage.OUTPUT in usage_in(self.record.xattrs) and goes_on(self.record)
 
     @property
     def is_data(self) -> bool:
@@ -78,7 +86,7 @@ class File(NamedTuple):
         origin, is_weights = self.record.origin, has_weights_suffix(self.key)
         if Origin.EDITED in origin:  # a job can save into mapped arrays
             return self.key.endswith(_ARRAYS) or (is_weights and not self.key.endswith(_HDF5))
-        if self.is_log or self.is_numbered:
+        if self.is_log or self.is_output or self.is_numbered or is_log(self.key):
             return False
         return Origin.REPLACED in origin or (not origin and is_weights)  # 0.3.0 records no origin
 
@@ -88,14 +96,19 @@ class File(NamedTuple):
             return True
         if Origin.EDITED in self.record.origin:
             return not (self.may_be_of_a_save and self.is_of_rank)
-        return bool(self.record.origin) and not self.is_named_like_a_save
+        is_of_save = self.is_named_like_a_save and not is_log(self.key)
+        return self.is_output or (bool(self.record.origin) and not is_of_save)
 
 
 class Offer(NamedTuple):
-    """Older contents of a file. *source*: the key of a replica or an object; "" for a copy on this node."""
+    """Older contents of a file. *source*: the key of a replica or an object; "" for a copy on this node.
+
+    *is_synced*: they are no older than the last fsync that has waited for a copy.
+    """
 
     copy: PreviousCopy
     source: str = ""
+    is_synced: bool = False
 
     @property
     def closed_ns(self) -> int:
@@ -173,6 +186,17 @@ def _join_bursts(bursts: list[list[File]]) -> list[list[File]]:
     return list(saves.values())
 
 
+def plan_synced(files: Iterable[File], lost: Contents) -> Contents:
+    """Returns the offers that need not fit other files, because they have all synced bytes of their own."""
+    return {
+        file.record.ino: offer
+        for file in files
+        if (offer := lost.get(file.record.ino)) is not None
+        and offer.is_synced
+        and (goes_on(file.record) or offer.closed_ns >= file.closed_ns)
+    }
+
+
 def plan_unit(unit: Unit, lost: Contents) -> Contents:
     """Returns the changes after which no file of a unit is lost, or none. *lost*: the newest offer for each."""
     if unit.is_database:
@@ -216,7 +240,9 @@ def _plan_database(database: File, sidecars: list[File], lost: Contents) -> Cont
         older = None  # it was only closed again
     for sidecar in sidecars:
         ino = sidecar.record.ino
-        if ino in lost:
+        if _were_synced_together((database, sidecar), lost):
+            plan |= {ino: lost[ino]} if ino in lost else {}
+        elif ino in lost:
             offer = lost[ino]
             fits = offer and _fits(sidecar, offer.copy.mtime_ns, offer.closed_ns, record, older)
             plan[ino] = offer if fits else None
@@ -225,6 +251,20 @@ def _plan_database(database: File, sidecars: list[File], lost: Contents) -> Cont
         ):
             plan[ino] = None
     return plan
+
+
+def _were_synced_together(files: Iterable[File], lost: Contents) -> bool:
+    """Returns whether the contents that would result were all current at one instant, and the lost ones synced."""
+    since_ns, until_ns = 0, math.inf
+    for file in files:
+        offer = lost.get(file.record.ino)
+        if file.record.is_fallback or (file.record.ino in lost and not (offer and offer.is_synced)):
+            return False
+        since_ns = max(since_ns, (offer or file).closed_ns)
+        if offer is not None and offer.closed_ns < file.closed_ns:
+            is_next = file.record.follows(offer.copy.version)
+            until_ns = min(until_ns, file.closed_ns if is_next else offer.copy.replaced_ns)
+    return since_ns < until_ns
 
 
 def _fits(sidecar: File, mtime_ns: int, at_ns: int, database: Record, older: Offer | None) -> bool:

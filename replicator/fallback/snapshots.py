@@ -1,10 +1,11 @@
 """Gives the holders of a file a recent version if it changes in place faster than they can copy it.
 
-A database with ten commits a second has no version that lasts for one transfer. So its writer copies one in RAM, and
-the holders fetch that *snapshot* as their previous copy.
+A file that is closed ten times a second has no version that lasts for one transfer. So its writer copies one in RAM,
+and the holders fetch that *snapshot* as their previous copy.
 
 Invariants:
-- A snapshot is taken while the application waits in fsync(2) or open(2), and is discarded if the file has changed.
+- A snapshot is taken while the application waits in open(2), and is discarded if the file has changed. An fsync needs
+  none (replicator.fallback.sync_order).
 - A file that its holders keep up with gets none. The larger a file, the longer the pause between two snapshots.
 """
 

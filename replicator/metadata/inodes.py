@@ -510,6 +510,7 @@ class Inodes(ChangeRecorder):
         """Replaces a file's version by one that another node has written. Returns its node id, which can be new."""
         is_written = self.open_files.is_unfinished(node) or self.is_written(local)
         self.superseding.note_version(local, record)
+        self.changes.forget_written(node)
         if local.cached and not is_written:
             self.kept.keep(local)
             if not record.is_log:  # its next version is appended to this backing file

@@ -32,6 +32,7 @@ REFUSED_EDIT = (
 )
 MAX_REPORTED = 20
 SHOWN_S = 86400.0
+RISK_SHOWN_S = 60.0
 REPEAT_S = 600.0  # between two log lines about one file
 
 
@@ -46,12 +47,33 @@ class _Loss(NamedTuple):
         return f"{parts} of {self.path if with_name else unnamed} were lost: {self.reason}"
 
 
+class _Risk(NamedTuple):
+    at_s: float
+    path: str
+    cause: str
+
+    def text(self, *, with_name: bool) -> str:
+        name = self.path if with_name else "a file"
+        return f"synced bytes of {name} would be lost with this node: {self.cause}"
+
+
 class LostLines:
     """The latest losses that this worker has seen."""
 
     def __init__(self, index: Index) -> None:
         self._index = index
         self._losses: OrderedDict[InodeNumber, _Loss] = OrderedDict()
+        self._risk: _Risk | None = None
+
+    def report_risk(self, number: InodeNumber, cause: str) -> None:
+        """Reports that an fsync has returned without a copy on another node. *cause* includes the remedy."""
+        if self._risk is None or time.monotonic() >= self._risk.at_s + RISK_SHOWN_S:
+            self._risk = _Risk(time.monotonic(), self._path(number), cause)
+            log.warning("%s", self._risk.text(with_name=True))
+
+    def _path(self, number: InodeNumber) -> str:
+        keys = ObjectKeys(self._index).keys(self._index.node_ids.node(number))
+        return keys[0] if keys else f"inode {number}"
 
     def report(self, number: InodeNumber, reason: str = TWO_WRITERS) -> None:
         """Reports that the log with an inode number has lost lines."""
@@ -72,8 +94,7 @@ class LostLines:
 
     def _add(self, number: InodeNumber, reason: str, *, is_log: bool) -> None:
         last, now_s = self._losses.get(number), time.monotonic()
-        keys = ObjectKeys(self._index).keys(self._index.node_ids.node(number))
-        path = keys[0] if keys else f"inode {number}"
+        path = self._path(number)
         if last and (last.path, last.reason) == (path, reason) and now_s < last.at_s + REPEAT_S:
             return
         loss = self._losses[number] = _Loss(now_s, path, reason, is_log)
@@ -84,8 +105,14 @@ class LostLines:
 
     def warnings(self, may_see: Callable[[str], bool], run: str = "") -> list[str]:
         """Returns the losses at or below the key *run*. They name only the files that the user *may_see*."""
+        now_s = time.monotonic()
+        shown: list[_Loss | _Risk] = [
+            loss for loss in self._losses.values() if now_s < loss.at_s + SHOWN_S
+        ]
+        if self._risk is not None and now_s < self._risk.at_s + RISK_SHOWN_S:
+            shown.append(self._risk)
         return [
             loss.text(with_name=may_see(loss.path))
-            for loss in self._losses.values()
-            if time.monotonic() < loss.at_s + SHOWN_S and run in paths_above(loss.path)
+            for loss in shown
+            if run in paths_above(loss.path)
         ]

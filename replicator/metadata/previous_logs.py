@@ -6,7 +6,8 @@ Invariants:
   inode that has the name now.
 - Of a log, only the first *size* bytes count, because the next version is appended to it. Any other copy is dropped if
   it changes: a process here may still have it open.
-- Copies of other files than logs yield to writers and replicas, except for the smallest ones.
+- Copies of other files than logs yield to writers and replicas, except for the smallest ones. Those for which an
+  fsync has waited yield only to writers, and last.
 """
 
 from __future__ import annotations
@@ -14,16 +15,21 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections import OrderedDict
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from fs.cache.arena import Arena, data_name
 from fs.types import BLOCK_BYTES, InodeNumber
-from replicator.metadata.records import Place
+from replicator.metadata.origins import Origin
+from replicator.metadata.records import Place, Record
+from replicator.metadata.versions import arena_of
 
 ANY_VERSION = 0  # in a request of release 0.4.0: the previous copy, whatever its version is
 DIRECTORY = "logs"
 KEPT_SHARE = 0.01  # of the arena, when memory is short
+MAX_SYNCED = 512  # files whose last fsync a node remembers
 _NAME = re.compile(r"\d+-\d+-\d+(?:-\d+-\d+-\d+)?")
 
 
@@ -44,6 +50,20 @@ class PreviousCopy(NamedTuple):
     def is_log(self) -> bool:
         return not self.closed_ns
 
+    @property
+    def is_synced(self) -> bool:
+        return self.version > 0 and not arena_of(self.version)
+
+
+def synced_label(version: int) -> int:
+    """Returns the version of a copy that has the synced bytes of *version*, or later ones. It names no arena."""
+    return version - arena_of(version)
+
+
+def goes_on(record: Record) -> bool:
+    """Returns whether a version builds on the bytes of the one before it."""
+    return record.is_log or bool(record.origin & (Origin.EDITED | Origin.CONTINUED))
+
 
 def _name(copy: PreviousCopy) -> str:
     return f"{DIRECTORY}/" + "-".join(map(str, copy[:3] if copy.is_log else copy))
@@ -61,6 +81,8 @@ class PreviousCopies:
         (arena.root / DIRECTORY).mkdir(mode=0o700, exist_ok=True)
         self._copies: dict[InodeNumber, PreviousCopy] = {}
         self.names: dict[InodeNumber, tuple[Place, int]] = {}
+        self._synced: OrderedDict[InodeNumber, int] = OrderedDict()  # with the version
+        self._changing: set[InodeNumber] = set()
         names = filter(_NAME.fullmatch, os.listdir(arena.root / DIRECTORY))
         for number, *rest in sorted(tuple(map(int, name.split("-"))) for name in names):
             # a file has two copies if a worker has died before it could drop the older one
@@ -71,7 +93,7 @@ class PreviousCopies:
 
     def get(self, number: InodeNumber) -> PreviousCopy | None:
         copy = self._copies.get(number)
-        if copy is None or copy.is_log:
+        if copy is None or copy.is_log or number in self._changing:
             return copy
         with contextlib.suppress(OSError):
             status = self._places.stat(_name(copy))
@@ -79,6 +101,46 @@ class PreviousCopies:
                 return copy
         self.drop(number)
         return None
+
+    def note_synced(self, number: InodeNumber, version: int) -> None:
+        """Notes that an fsync waits until this node has a version."""
+        self._synced[number] = version
+        self._synced.move_to_end(number)
+        if len(self._synced) > MAX_SYNCED:
+            self._synced.popitem(last=False)
+
+    def note_version(self, record: Record) -> None:
+        """Forgets the fsync of a file that has begun anew."""
+        if not goes_on(record) and record.version > self._synced.get(record.ino, record.version):
+            del self._synced[record.ino]
+
+    def is_synced(self, number: InodeNumber) -> bool:
+        return number in self._synced
+
+    def offered(self, number: InodeNumber) -> PreviousCopy | None:
+        """Returns a copy for a lost file. It has a `synced_label` if the fsyncs of the file wait for this node."""
+        copy = self.get(number)
+        if copy is None or number not in self._synced:
+            return copy
+        return copy._replace(version=synced_label(copy.version))
+
+    def readable(self, number: InodeNumber, version: int) -> PreviousCopy | None:
+        """Returns the copy that another node means by *version*."""
+        if self.is_changing(number) or (copy := self.get(number)) is None:
+            return None
+        return copy if version in (ANY_VERSION, copy.version, synced_label(copy.version)) else None
+
+    @contextlib.contextmanager
+    def changing(self, number: InodeNumber) -> Iterator[None]:
+        """Keeps a copy while it is patched in place."""
+        self._changing.add(number)
+        try:
+            yield
+        finally:
+            self._changing.remove(number)
+
+    def is_changing(self, number: InodeNumber) -> bool:
+        return number in self._changing
 
     def path(self, copy: PreviousCopy) -> Path:
         return self._arena.root / _name(copy)
@@ -127,13 +189,15 @@ class PreviousCopies:
             with contextlib.suppress(FileNotFoundError):
                 self._places.remove(_name(copy))
 
-    def give_up(self, need_bytes: int) -> int:
+    def give_up(self, need_bytes: int, *, spares_synced: bool = False) -> int:
         """Drops copies, the largest first, until *need_bytes* of RAM are free. Returns the bytes freed."""
         copies = [copy for copy in self._copies.values() if not copy.is_log]
         copies = [copy for copy in copies if not self._places.file_of(_name(copy))]
         left_bytes, freed_bytes = sum(copy.size for copy in copies), 0
         kept_bytes = KEPT_SHARE * self._arena.space().size_bytes if copies else 0
-        for copy in sorted(copies, key=lambda copy: -copy.size):
+        for copy in sorted(copies, key=lambda copy: (copy.number in self._synced, -copy.size)):
+            if spares_synced and copy.number in self._synced:
+                break
             if freed_bytes >= need_bytes or left_bytes <= kept_bytes:
                 break
             if not self.is_shared(copy):

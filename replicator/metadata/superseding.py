@@ -6,7 +6,7 @@ from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
 from fs.types import Attr, InodeNumber
 from replicator.metadata.origins import Origin
-from replicator.metadata.previous_logs import PreviousCopies, PreviousCopy
+from replicator.metadata.previous_logs import PreviousCopies, PreviousCopy, synced_label
 from replicator.metadata.records import Record
 from replicator.metadata.versions import closed_ns
 
@@ -24,12 +24,14 @@ class Superseding:
 
     def note_version(self, local: Attr, record: Record) -> None:
         """Keeps the contents *local*, which the newer *record* replaces."""
+        self._previous.note_version(record)
         if record.is_fallback:
             return  # they may be a sidecar that no longer fits
+        is_output = Origin.EDITED in record.origin or self._previous.is_synced(record.ino)
         if record.is_log:
             if record.size and local.cached and local.size:
                 self._previous.keep(PreviousCopy(record.ino, local.version, local.size), local.ino)
-        elif Origin.EDITED in record.origin or (record.origin and not self._is_large_save(local)):
+        elif is_output or (record.origin and not self._is_large_save(local)):
             is_next = record.follows(local.version)
             self._keep(record.ino, local, closed_ns(record.version) if is_next else 0)
 
@@ -40,7 +42,7 @@ class Superseding:
             if local is not None and local.version < record.version and not record.is_log:
                 self.note_version(local, record)
             return
-        if (successor := record.successor()) is not None:
+        if (successor := record.successor()) is not None and not self._has_synced(successor[0]):
             number, place = successor
             self._previous.drop(number)
             if (older := self._previous.get(record.ino)) is not None:
@@ -50,6 +52,11 @@ class Superseding:
             if self._previous.get(number) is not None:
                 self._previous.names[number] = place, record.uid
         self._previous.drop(record.ino)
+
+    def _has_synced(self, number: InodeNumber) -> bool:
+        """Returns whether the previous copy of a file has all bytes of its current version."""
+        attr, copy = self._index.attr_by_number(number), self._previous.get(number)
+        return bool(attr and copy and copy.version == synced_label(attr.version))
 
     def _is_large_save(self, local: Attr) -> bool:
         return local.size > MAX_HELD_BYTES and bool(self._open_files.pins.held.of_file(local.ino))

@@ -135,7 +135,7 @@ class ReplicaSpace:
             missing -= await self._evictor.free(missing, for_local_use=False)
         if missing > 0 and fits and not is_previous:
             missing -= self.drop_early(missing)
-            missing -= self._metadata.inodes.previous_logs.give_up(missing)
+            missing -= self._metadata.inodes.previous_logs.give_up(missing, spares_synced=True)
             await self._arena.reclaimer.wait()
         if missing > 0:
             if not is_previous:

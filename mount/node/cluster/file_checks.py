@@ -1,4 +1,4 @@
-"""Delays open(2) and fsync(2) on a cluster node until the replicas of the file allow them."""
+"""Delays open(2), fsync(2) and changes on a cluster node until the replicas allow them."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ class FileChecks:
         self._holders = replicas.holders
         self._lost_files = replicas.lost_files
         self._snapshots = replicas.snapshots
+        self._order = replicas.sync_order
         self._peer_server = replicas.peer_server
         self._queues = replicas.queues
         self._first_use = FirstUseCheck(core.open_files, replicas.locations, cache.scrubber)
@@ -52,13 +53,23 @@ class FileChecks:
         if writes and not self._vfs.open_files.has_writers(attr.ino):
             await self._snapshots.take(attr.ino)
 
+    async def keep_order(self, changed: int, uid: int, *, is_renamed: bool) -> None:
+        """Waits for the copies of bytes that were synced before a change."""
+        for ino in self._order.synced_unseen(changed, uid):
+            with contextlib.suppress(OSError):  # its own close reports that
+                await self._vfs.finish_unseen_sync(ino)
+            await self._order.wait_copied(ino)
+        await self._order.before_change(changed, uid)
+        if is_renamed:
+            await self._order.before_rename(changed)
+
     async def wait_fsync(self, ino: int) -> None:
         """Waits for the replicas of a file in fsync(2). Raises FsError EIO if there is no progress.
 
         Copies of other files are progress only on a node that has this file in its queue.
         """
         if not self._rules.fsync_waits(ino):
-            await self._snapshots.take(ino)
+            await self._order.wait_fsync(ino)
             return
         timeout_s = self._timeout_s
         before, since_s = None, trio.current_time()

@@ -27,6 +27,8 @@ from replicator.fallback.copying import LogCopier
 from replicator.fallback.lost_files import LostFiles
 from replicator.fallback.offers import Offers
 from replicator.fallback.snapshots import Snapshots
+from replicator.fallback.sync_order import SyncOrder
+from replicator.fallback.synced_copies import SyncedCopies
 from replicator.fallback.upkeep import Upkeep
 from replicator.metadata.records import Record
 from replicator.probes import Probes
@@ -148,6 +150,10 @@ class ClusterReplicas:
                     return self.early_copies.answer(question)
                 case messages.SnapshotOrder():
                     return await execute_order(cycles.snapshots.stand_in(), question)
+                case messages.CopySynced():
+                    return await self.synced_copies.answer(question)
+                case messages.PiecesRequest():
+                    return await self.sync_order.answer(question)
                 case messages.Poll():
                     if uploader is None:
                         raise messages.Refused("this node has no object store", retry=True)
@@ -253,6 +259,11 @@ class ClusterReplicas:
         )
         self.snapshots = Snapshots(
             metadata.inodes, locations, log_copier, self.offers, self.copier.waiting
+        )
+        start_soon = names.background.start_soon
+        self.sync_order = SyncOrder(metadata, locations, peers, names.book.grouping, start_soon)
+        self.synced_copies = SyncedCopies(
+            metadata.inodes, self.copier, log_copier, peers, self.space, start_soon
         )
         self.previous_copies = Upkeep(
             metadata, locations, log_copier, self.lost_files, self.snapshots
