@@ -30,7 +30,7 @@ from fs.metadata.bucket_entries import (
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, ObjectStore, as_directory
 from fs.storage.directory.tree import last_name, parent_of
-from fs.storage.directory.updated_files import updates_of
+from fs.storage.directory.updated_files import LOCK, SUFFIXES, belongs_to_fork, updates_of
 from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
@@ -213,12 +213,21 @@ class Arrivals:
             if group and group.entry == other.removesuffix("/") and mentions(key, text, group):
                 await self.add_all(await self.unknown_at(group.entry))
 
+    def _would_mix_database(self, key: str, row: StoredObject | None) -> bool:
+        """Returns whether a key is a part of a database of which the job has a version of its own."""
+        if self._updates is None or (file := self._updates.find(key)) is None:
+            return False
+        if self._updates.fork_of(key):  # the store may not have all of the fork yet
+            return row is None or belongs_to_fork(file.key, key, row.etag)
+        parts = {file.key + suffix for suffix in SUFFIXES if suffix != LOCK}
+        return key in parts and any(map(self._publisher.differences.is_changing, parts))
+
     def _is_at_rest(self, key: str, row: StoredObject | None) -> bool:
         publisher = self._publisher
         if publisher.schedule.book.restoring or not self._transfer.may_commit():
             return False
-        if self._updates is not None and self._updates.fork_of(key):
-            return False  # the store may not have its fork yet
+        if self._would_mix_database(key, row):
+            return False
         for prefix in prefixes_above(parent_of(key)):
             above = publisher.differences.at(prefix)
             if above is not None and above.old is not None and above.has_new_contents:

@@ -13,7 +13,7 @@ import msgspec
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import paths_above
-from fs.storage.directory.updated_files import SUFFIXES
+from fs.storage.directory.updated_files import SUFFIXES, belongs_to_fork
 
 NOTE = "collisions"
 MAX_KEPT, MAX_SHOWN = 50, 5
@@ -31,7 +31,8 @@ SPLIT = (
     "incomplete; check it, and start each rank with `ckptfs run`"
 )
 LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
-# These two fail a job.
+# These fail a job.
+DISPLACED = "lacks changes of another program, which has written it too"
 FORKED = "lacks changes of this job, because another program updates it too"
 INTERLEAVED = (
     "has records that this job and another program have added at the same time; check their order"
@@ -49,13 +50,14 @@ class Collision(msgspec.Struct):
 
     @property
     def fails_job(self) -> bool:
-        return self.outcome in (FORKED, INTERLEAVED)
+        return self.outcome in (DISPLACED, FORKED, INTERLEAVED)
 
     def text(self, *, with_names: bool = True) -> str:
         if not with_names:
             return f"conflict: a file {self.outcome}"
         if self.fails_job:
-            kept = f"; this job's version is {self.kept}" if self.kept else ""
+            whose = "this job's" if self.outcome == FORKED else "its"
+            kept = f"; {whose} version is {self.kept}" if self.kept else ""
             return f"conflict: {self.key} {self.outcome}{kept}; {SHARING_REMEDY}"
         remedy = f" as {self.kept}; compare the two" if self.kept else ""
         return f"conflict: {self.key} {self.outcome}{remedy}"
@@ -72,16 +74,22 @@ def record_collisions(index: Index, collisions: Collection[Collision]) -> None:
         if new.outcome == FORKED and all(new.kept != old.kept for old in recorded):
             # the fork also needs the parts that have no pending change
             for key in (new.key + suffix for suffix in SUFFIXES):
-                if objects.get(key) and not objects.is_unsure(key):
+                row = None if objects.is_unsure(key) else objects.get(key)
+                if row and belongs_to_fork(new.key, key, row.etag):
                     objects.mark_unsure(key, None)
     latest = {(one.key, one.fails_job): one for one in (*recorded, *collisions)}
     kept = sorted(latest.values(), key=lambda one: (one.fails_job, one.at_s))[-MAX_KEPT:]
     index.set_note(NOTE, msgspec.json.encode(kept))
 
 
-def lost_updates(index: Index) -> list[Collision]:
-    """Returns the collisions after which a file lacks commits."""
-    return [one for one in _recorded(index) if one.fails_job]
+def lost_updates(index: Index, is_shared: Callable[[str], bool]) -> list[Collision]:
+    """Returns the collisions after which a file lacks commits. *is_shared*: whether a key has had any."""
+    # Two jobs have created results.json. Only its next update has shown what it is.
+    return [
+        msgspec.structs.replace(one, outcome=DISPLACED) if one.outcome == OVERWRITTEN else one
+        for one in _recorded(index)
+        if one.fails_job or (one.outcome == OVERWRITTEN and is_shared(one.key))
+    ]
 
 
 def collision_warnings(index: Index, may_see: Callable[[str], bool], run: str = "") -> list[str]:

@@ -170,6 +170,7 @@ class GuardedChange:
         if self._old and self._is_in_place and check.is_unchanged(*self._known[-1]):
             return self._old.etag  # if the file has changed, this ETag makes the mount follow
         is_empty = key == file.key and not self._known[-1].record.size  # it may be a lock
+        file.has_commits |= not is_empty
         with check.alone_or_forked():
             try:
                 etag = self._send(store, request, partial(updates.fork, file.key))

@@ -28,6 +28,7 @@ import xxhash
 from fs.storage.base import HIDDEN, ObjectInfo
 from fs.storage.checksums import Digests
 from fs.storage.directory.appending import has_checksums
+from fs.storage.directory.attributes import is_plain
 from fs.storage.directory.outside_changes import NAME_BYTES
 from fs.storage.directory.tree import Tree, descriptor, last_name
 
@@ -47,6 +48,11 @@ def fingerprint(mtime_ns: int, head: bytes) -> tuple[int, int]:
     return mtime_ns, xxhash.xxh32_intdigest(head)
 
 
+def belongs_to_fork(database: str, key: str, etag: str) -> bool:
+    """Returns whether a fork needs a stored part. A sidecar that the mount has only found is the other program's."""
+    return key == database or not (is_plain(etag) or key.endswith((SHARED_MEMORY, LOCK)))
+
+
 @dataclass
 class UpdatedFile:
     """*is_certain*: otherwise the job has only read it just before. *base*: the `fingerprint` at an open."""
@@ -55,6 +61,7 @@ class UpdatedFile:
     since_s: float
     noted_s: float = 0.0
     is_certain: bool = False
+    has_commits: bool = False
     base: tuple[int, int] | None = None
     uploading: threading.Lock = field(default_factory=threading.Lock)
 
@@ -81,6 +88,10 @@ class UpdatedFiles:
         """Returns the file with this key, or the one whose sidecar or lock it is."""
         keys = (key.removesuffix(suffix) for suffix in reversed(SUFFIXES) if key.endswith(suffix))
         return next(filter(None, map(self._files.get, keys)), None)
+
+    def has_commits(self, key: str) -> bool:
+        """Returns whether an update of a file was uploaded."""
+        return key in self._files and self._files[key].has_commits
 
     def fork(self, key: str) -> None:
         name = b".%s.conflict-%s" % (last_name(key)[:NAME_BYTES], secrets.token_hex(8).encode())

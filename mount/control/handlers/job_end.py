@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import trio
 
+from fs.storage.directory.updated_files import updates_of
 from fs.upload.collisions import SHARING_REMEDY, lost_updates
 from mount.control.handlers.drain import upload_until
 from mount.node.job import Job
@@ -19,9 +20,11 @@ HURRY_S = 2.0  # without a cluster, a request ends the delays of rules for this 
 
 
 async def _conflicts(node: Node) -> list[UnsavedReport]:
+    if (updates := updates_of(node.store)) is None:
+        return []
     reports = [
         UnsavedReport(one.key, 0, int(one.at_s * 1e9), "conflict", one.text())
-        for one in lost_updates(node.core.index)
+        for one in lost_updates(node.core.index, updates.has_commits)
     ]
     for info in await node.store_looks.shared_databases() if node.store_looks else ():
         text = (

@@ -207,3 +207,26 @@ def test_job_without_the_mount_fails_if_its_open_file_is_replaced(site):
     site.flag("end")
     assert "only-read" not in failure_of([other])
     assert bare(site.store, "cat counts .counts.conflict-*") == "1002"
+
+
+@long
+def test_job_fails_if_both_sides_have_created_its_journal(site):
+    update = python(site, 'count(open("journal", "a"))')
+    script = f"(exec > journal; echo ready >&2; await go; echo job 0); ckptfs wait .; {update}"
+    tasks = start_on(site, "a", script)
+    bare(site.store, "echo other 0 > new; mv new journal")
+    site.flag("go")
+    failure_of(tasks)
+    assert bare(site.store, "cat journal .journal.conflict-*") == "job 0\njob 1\nother 0\n"
+
+
+@long
+def test_fork_does_not_wait_for_a_sidecar_of_the_other_program(site):
+    create(path := site.store / "study")
+    bare(site.store, "echo index > study-shm")
+    program = 'os.stat("study-shm"); db = connect("study"); pause("ready", "go"); commit(db)'
+    tasks = start_on(site, "a", python(site, program))
+    commit(path)
+    site.flag("go")
+    assert "not uploaded" not in failure_of(tasks)
+    assert (site.store / "study-shm").read_text() == "index\n"
