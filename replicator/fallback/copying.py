@@ -83,7 +83,8 @@ class LogCopier:
 
     def note_fsync(self, record: Record) -> None:
         """Leaves the next versions of a file to the patches of its fsyncs."""
-        self._pause(record)
+        if goes_on(record):
+            self._pause(record)
         self._patched[record.ino] = record.version
         self._patched.move_to_end(record.ino)
         if len(self._patched) > MAX_SYNCED:

@@ -102,6 +102,8 @@ class SyncOrder:
     def _is_fresh_part(self, ino: int, record: Record) -> bool:
         if record.is_log or self._open_files.writer_flags(ino) & os.O_APPEND:
             return False
+        if Usage.OUTPUT in usage_of(self._inodes.index, ino):
+            return False
         if not goes_on(record):  # __0_0.distcp, but also the first frames of traj.xtc
             return record.size > SMALL_BYTES or self._is_named_like_a_save(ino)
         if ino in self._fresh or ino in self._files or not self._is_named_like_a_save(ino):

@@ -31,7 +31,7 @@ from fs.types import InodeNumber
 from replicator.fallback.copying import HASHED_BYTES_PER_S, LogCopier
 from replicator.fallback.pieces import CHUNK_BYTES, Pieces, changed_ranges, chunks, hash_pieces
 from replicator.metadata.inodes import Inodes
-from replicator.metadata.previous_logs import PreviousCopy, goes_on, synced_label
+from replicator.metadata.previous_logs import PreviousCopy, synced_label
 from replicator.metadata.records import Record
 from replicator.metadata.versions import closed_ns
 from replicator.replication.copier import ReplicaCopier
@@ -117,7 +117,7 @@ class SyncedCopies:
         self._previous.note_synced(number, request.version)
         with trio.move_on_after(LATE_S + record.size / HASHED_BYTES_PER_S):
             await copier.await_attempt(number)
-        if record.size > WHOLE_BYTES and goes_on(record):
+        if record.size > WHOLE_BYTES:
             self._log_copier.note_fsync(record)
         async with self._log_copier.lock(number):
             if not self._has(request):
@@ -149,40 +149,32 @@ class SyncedCopies:
                 known = self._log_copier.pieces_of(start)
                 old = await run_in_thread(hash_pieces, target.fd, start.size, known)
             ranges = changed_ranges(old, new)
-            # bytes behind the old end do not count yet, so only the others wait in a second file
-            inner = [(at, min(stop, old.size)) for at, stop in ranges if at < old.size]
-            outer = [(max(at, old.size), stop) for at, stop in ranges if stop > old.size]
-            need_bytes = sum(stop - at for at, stop in ranges)
-            await stack.enter_async_context(target.growing(need_bytes, is_optional=False))
+            parts = list(chunks(ranges, CHUNK_BYTES))
+            need_bytes = sum(length for _, length in parts)
             staged = stack.enter_context(contextlib.closing(Draft(self._arena, self._space)))
             key = PeerKey(request.sender, number, GROWING).text()
 
             def download() -> None:
                 position = 0
-                for offset, length in chunks(inner, CHUNK_BYTES):
-                    _write(staged.fd, self._read(key, offset, length), position)
+                for offset, length in parts:
+                    self._peers.read_into(key, offset, memoryview(data := bytearray(length)), None)
+                    _write(staged.fd, data, position)
                     position += length
-                os.ftruncate(target.fd, old.size)
-                os.ftruncate(target.fd, max(old.size, new.size))
-                for offset, length in chunks(outer, CHUNK_BYTES):
-                    _write(target.fd, self._read(key, offset, length), offset)
 
             def apply() -> Pieces:
-                position = 0
-                for offset, length in chunks(inner, CHUNK_BYTES):
-                    _write(target.fd, os.pread(staged.fd, length, position), offset)
-                    position += length
+                os.ftruncate(target.fd, old.size)  # a log may have further bytes
                 os.ftruncate(target.fd, new.size)
+                position = need_bytes
+                for offset, length in reversed(parts):  # so that no byte takes memory twice
+                    position -= length
+                    data = os.pread(staged.fd, length, position)
+                    os.ftruncate(staged.fd, position)
+                    _write(target.fd, data, offset)
                 return hash_pieces(target.fd, new.size, old, ranges)
 
+            async with staged.growing(need_bytes, is_optional=False):
+                await run_in_thread(download)
             with previous.changing(number):
-                try:
-                    await run_in_thread(download)
-                except (StoreError, OSError):
-                    if start is not None:
-                        os.ftruncate(target.fd, start.size)
-                        os.utime(target.fd, ns=(start.mtime_ns, start.mtime_ns))
-                    raise
                 pieces = await run_in_thread(apply)
                 if not self._has(request):  # the usual copy may have been faster
                     previous.put(wanted, target.fd)
@@ -209,10 +201,6 @@ class SyncedCopies:
         async with draft.growing(start.size, is_optional=False):
             await run_in_thread(copy)
         return draft
-
-    def _read(self, key: str, offset: int, length: int) -> bytearray:
-        self._peers.read_into(key, offset, memoryview(data := bytearray(length)), None)
-        return data
 
 
 def _write(fd: int, data: bytes | bytearray, offset: int) -> None:

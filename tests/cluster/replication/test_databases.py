@@ -14,15 +14,25 @@ from tests.support.waiting import wait_until
 
 MODES = ("delete", "persist", "wal")
 JOB = """
-import sqlite3, sys
-databases = []
-for path in sys.argv[1:]:
-    databases.append(database := sqlite3.connect(path, isolation_level=None))
+import sqlite3, sys, threading
+def work(path):
+    database = sqlite3.connect(path, isolation_level=None)
     database.execute("pragma journal_mode=" + path.rpartition("/")[2])
     database.execute("insert into steps values (zeroblob(16 << 20))")
-    database.execute("insert into steps values (3)")
-print(flush=True)
-input()
+for path in sys.argv[1:]:
+    threading.Thread(target=work, args=(path,)).start()
+"""
+COMMITS = """
+import itertools, os, sqlite3, sys
+databases = [sqlite3.connect(path, isolation_level=None) for path in sys.argv[1:]]
+for database, path in zip(databases, sys.argv[1:]):
+    database.execute("pragma journal_mode=" + path.rpartition("/")[2])
+    database.execute("pragma wal_autocheckpoint=7")
+    database.execute("create table ballast as select randomblob(3 << 20)")
+for step in itertools.count(2):
+    for database in databases:
+        database.execute("insert into steps values (?)", (step,))
+    print(step, flush=True)
 """
 
 
@@ -72,10 +82,14 @@ def test_sqlite_opens_after_its_newest_version_was_lost(nodes):
         create(one.path / mode, mode)
     wait_replicated(one.path, mount=one)
     command = [sys.executable, "-c", JOB, *(one.path / mode for mode in MODES)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job:
+    with subprocess.Popen(command) as job:
         try:
-            assert job.stdout.readline()
-            wait_until(lambda: len(previous_copies(two)) >= len(MODES), "the previous copies")
+            paths = [two.path / name for name in ("delete", "persist", "wal-wal")]
+            wait_until(
+                lambda: all(path.exists() and path.stat().st_size > 16 << 20 for path in paths),
+                "the fsyncs of the commits",
+            )
+            wait_until(lambda: len(previous_copies(two)) >= 2, "the previous copies")
             two.wait_new_worker(two.kill_worker())
             one.kill_supervisor()
         finally:
@@ -85,4 +99,23 @@ def test_sqlite_opens_after_its_newest_version_was_lost(nodes):
         with connect(two.path / mode) as database:
             database.execute("insert into steps values (2)")
         assert steps(two.path / mode) == [1, 2]
-    assert "changes of wal were lost" in two.cli("status", str(two.path)).stdout
+    assert "changes of delete were lost" in two.cli("status", str(two.path)).stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commits", [5, 12, 30])
+def test_sqlite_loses_no_commit_with_its_node(nodes, commits):
+    two, one = nodes.add("a"), nodes.add("b")
+    wait_until(lambda: len(members_of(one)) == 2, "all nodes")
+    for mode in MODES:
+        create(one.path / mode, mode)
+    command = [sys.executable, "-c", COMMITS, *(one.path / mode for mode in MODES)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as job:
+        try:
+            lines = [job.stdout.readline() for _ in range(commits)]
+            one.kill_supervisor()
+        finally:
+            job.kill()
+        last = int([*lines, *job.stdout][-1])
+    for mode in MODES:
+        assert steps(two.path / mode)[:last] == list(range(1, last + 1)), mode
