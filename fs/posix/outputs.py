@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from fs.checkpoints import formats
 from fs.checkpoints.names import has_weights_suffix, is_staged, recognise
+from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.saves import PATIENCE_NS
 
 FLUSH_S = 15.0  # from a change of an open file to its version
@@ -71,6 +72,8 @@ def is_output(file: Conduct) -> bool:
     if file.versions > 2 and file.busy_s >= (SLOW_SAVE_S if is_part else REST_S):
         return True  # tokens.bin is synced after each batch
 
+    if is_tracker(file.key):
+        return False  # half of its text may name another checkpoint
     age_s = file.busy_s + file.rest_s
     is_fast = file.size - file.kept_bytes > SAVE_BYTES_PER_S * max(file.busy_s, 1.0)
     if age_s < FLUSH_S or (is_fast and file.rest_s < SLOW_SAVE_S):

@@ -125,6 +125,8 @@ class StoreCaller:
     def __init__(self, limiter: trio.CapacityLimiter) -> None:
         self.limiter = limiter
         self.troubles: dict[str, UploadProblem] = {}
+        # keys for which `attempt` takes a lack of space for a refusal, and after how long
+        self.giving_way_s: dict[str, float] = {}
         self.retries = 0
         self.pace = Pace()
         self._refusals: dict[str, _Refusal] = {}
@@ -198,6 +200,12 @@ class StoreCaller:
             return ""
         return refusal.problem.reason
 
+    def gives_way(self, key: str, reason: str, since_ns: int) -> bool:
+        """Returns whether a key that fails for this reason is postponed, so that others can go on."""
+        if key not in self.giving_way_s or not lacks_space(reason):
+            return False
+        return key in self._refusals or time.time_ns() - since_ns >= self.giving_way_s[key] * 1e9
+
     def accept(self, key: str) -> None:
         """Notes that the store has changed a key. If it refused that before, all other refused keys are due."""
         if self._refusals.pop(key, None) is not None:
@@ -237,6 +245,8 @@ class StoreCaller:
                     if refused and not waits_if_refused:
                         raise
                     since_ns = since_ns or time.time_ns()
+                    if not waits_if_refused and self.gives_way(key, str(error), since_ns):
+                        raise StoreRefused(str(error)) from error
                     self.retries += 1
                     wait_s = backoff.next_s(refused=refused)
                     problem = UploadProblem(key, str(error), since_ns, backoff.attempts, refused)

@@ -57,12 +57,13 @@ from fs.upload.scheduler import Schedule
 from fs.upload.scopes import Scopes
 from fs.upload.store_side import SafeStore
 from fs.upload.switch import SwitchOwner
-from fs.upload.synced_order import deletions_behind, held_behind, must_precede
+from fs.upload.synced_order import deletions_behind, held_behind, is_side_file, must_precede
 
 RETRY_S = 0.1
 LOOK_S = 1.0
 MAX_STAGED = 64  # files of a cut that go in parts although one request could carry them
 MAX_READ, MAX_READ_BYTES = 2000, 8 << 20  # small files of a cut that are read at once
+SPACE_S = 3.0  # for early deletions to make room for weights
 ABANDON_AFTER_NS = 10 * 10**9
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
@@ -126,6 +127,7 @@ class Staging:
         self._open = CutSnapshots(publisher.outputs, unit)
         self._texts: set[str] = set()  # files of other nodes that were read as pointers
         self._missing: list[Difference] = []  # synced files that the snapshot lacks
+        self._side_files: list[str] = []
         self._is_exact = False  # the snapshot is a cut with a new save, and was not forced
         self._running: frozenset[str] = frozenset()  # checkpoints that it leaves out
         self._staged: set[str] = set()
@@ -140,6 +142,8 @@ class Staging:
 
     def _close(self) -> None:
         self._open.close()
+        for key in self._side_files:
+            self._transfer.caller.giving_way_s.pop(key, None)
         self._end_sending()
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
@@ -157,6 +161,10 @@ class Staging:
         self._note_lost(lost)
         held = self._with_outputs(await publisher.decide(self._unit, changes)) | lost
         async for found in in_slices(changes.values()):
+            if is_side_file(found):
+                self._side_files.append(found.key)
+                is_weights = may_hold_weights(found.key, found.size)
+                self._transfer.caller.giving_way_s[found.key] = SPACE_S * is_weights
             if any(map(beside.overlaps, found.new_names)):
                 held[found.key] = _NAMES_UPLOAD
             if found.checkpoint in self._running and not (found.forced or found.is_output):
@@ -186,7 +194,8 @@ class Staging:
             if not lost:
                 return plan
             self._note_lost(lost)
-            if self._is_exact and any(map(self._has_gone_on, lost)):
+            unrefused = itertools.filterfalse(self._transfer.caller.refusal, lost)
+            if self._is_exact and any(map(self._has_gone_on, unrefused)):
                 publisher.cuts.note_lost(self._unit)
                 raise SnapshotOutdated  # the rest would be no cut
             held |= lost
@@ -482,8 +491,14 @@ class Staging:
                 nursery.start_soon(self._queue_later_files, queues, versions, pause)
             while True:
                 await trio.sleep(LOOK_S)
-                for key in transfer.caller.troubles:
-                    if key in waits and self._should_abandon(self._uploads[key]):
+                for key, problem in list(transfer.caller.troubles.items()):
+                    if key not in waits:
+                        continue
+                    upload = self._uploads[key]
+                    gives_way = transfer.caller.gives_way(key, problem.reason, problem.since_ns)
+                    if gives_way and not problem.permanent:  # another node may be retrying it
+                        upload.refusal = transfer.caller.postpone(key, "uploading", problem.reason)
+                    if upload.refusal is not None or self._should_abandon(upload):
                         waits[key].cancel()
         return lost
 
