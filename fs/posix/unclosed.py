@@ -18,6 +18,7 @@ import trio
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.names import is_log
 from fs.metadata.database import Index
+from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.posix.outputs import FLUSH_S
 from fs.posix.written_files import WrittenFiles
@@ -150,6 +151,20 @@ class UnclosedFiles:
                     await self._handles.flush_open(ino)
                 except OSError as error:
                     log.warning("cannot record new bytes of inode %d, will retry: %s", ino, error)
+
+    def unstored_bytes(self, objects: ObjectTable) -> int:
+        """Returns how many bytes of open files the store may lack. A file that is edited in place counts in full."""
+        open_files, total_bytes = self._open_files, 0
+        for attr in filter(None, map(self._index.attr, open_files.writing_inodes())):
+            file, stored = self._written.look_at(attr), objects.of(attr.ino)
+            is_stored = any(found.has_contents_of(attr) for found in stored)
+            may_differ = open_files.has_unsaved_bytes(attr) or open_files.was_mapped(attr.ino)
+            if not attr.nlink or (is_stored and not may_differ):
+                continue
+            new_bytes = file.stamp.size - max((found.size for found in stored), default=0)
+            is_appended = new_bytes > 0 and not (file.is_edited or file.is_emptied)
+            total_bytes += new_bytes if is_appended else file.stamp.size
+        return total_bytes
 
     def recover(self) -> None:
         """Finds the open logs of a dead worker."""

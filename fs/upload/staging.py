@@ -39,7 +39,6 @@ from fs.storage.base import (
     ObjectMissing,
     StoreError,
     as_directory,
-    lacks_space,
 )
 from fs.storage.checksums import hash_file
 from fs.threads import for_each, in_slices, run_in_thread
@@ -249,7 +248,7 @@ class Staging:
         missing.sort(key=lambda found: -found.since_ns)
         for first in {found.new.attr.uid: found for found in missing if found.new}.values():
             held |= held_behind(first, changes.values())
-        if unfit := [one for one in refused if one.size and lacks_space(caller.refusal(one.key))]:
+        if unfit := [one for one in refused if one.size and is_side_file(one)]:
             has_name = self._transfer.paths.keys
             gone = (one for one in changes.values() if one.old and not one.new)
             deleted = (one for one in gone if one.old and not has_name(one.old.ino))

@@ -2,7 +2,7 @@
 
 Invariants:
 - No later change of its owner passes a synced file, except new lines of a log that is not synced: they may say why.
-- Any other file holds up only what belongs to it. If it does not fit, the later deletions wait too: without ckptfs,
+- Any other file holds up only what belongs to it. Later deletions wait too: without ckptfs,
   `gzip` would have failed and left the original.
 """
 
@@ -52,8 +52,8 @@ def held_behind(missing: Difference, changes: Iterable[Difference]) -> dict[str,
 def deletions_behind(
     unfit: Difference, deletions: Iterable[Difference]
 ) -> dict[str, UploadDecision]:
-    """Returns the deletions that wait for a file for which the store has no space."""
-    reason = f"it was deleted after {unfit.key} was written, which does not fit"
+    """Returns the deletions that wait for a file that the store does not take."""
+    reason = f"it was deleted after {unfit.key} was written, which the store does not take"
     return {
         found.key: UploadDecision(UploadAction.HOLD, reason)
         for found in deletions

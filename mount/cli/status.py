@@ -360,6 +360,13 @@ def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
         if sent_bytes := durable.get("sent_bytes"):
             summary += f" ({size_text(sent_bytes)} sent)"
     yield f"object store {durable['tier']}: {summary}", ""
+    if open_files := durable.get("open_files") or bool(durable.get("open_bytes")):
+        size = (
+            f" ({size_text(durable['open_bytes'])} on this node)"
+            if durable.get("open_bytes")
+            else ""
+        )
+        yield f"at risk: the newest bytes of {count_text(int(open_files), 'open file')}{size}", ""
     if skipped:
         yield f"{skipped} (`ckptfs unsaved` lists them)", ""
     if durable.get("outage") is not None:

@@ -66,6 +66,7 @@ class UploadStatus(TypedDict):
     trouble_count: int
     awaits_store: bool
     missing_ram_bytes: int
+    open_files: int
 
 
 def _awaits_store(node: Node) -> bool:
@@ -107,13 +108,18 @@ def upload_status(node: Node, prefix: str = "") -> UploadStatus:
         "trouble_count": len(troubles),
         "awaits_store": _awaits_store(node),
         "missing_ram_bytes": node.core.open_files.pins.given_up_bytes,
+        "open_files": len(uploads.publisher.outputs.open_keys()) if uploads else 0,
     }
 
 
 class StoreStatus(UploadStatus, CacheStatus):
-    """The section "durable". *is_known*: it has the uploads of all nodes of the cluster."""
+    """The section "durable". *is_known*: it has the uploads of all nodes of the cluster.
+
+    *open_bytes*: those of this node's open files that the store may lack.
+    """
 
     tier: str
+    open_bytes: int
     draining: bool
     ledger_uploads: int
     outage: dict[str, Any] | None
@@ -134,6 +140,7 @@ def store_status(node: Node) -> StoreStatus | None:
         **upload_status(node),
         **_cache_status(node),  # type: ignore[typeddict-item]  # it expects the optional keys here
         "tier": store.describe(),
+        "open_bytes": node.vfs.unclosed.unstored_bytes(node.core.objects),
         "draining": uploads is not None and uploads.schedule.draining,
         "ledger_uploads": uploads.transfer.multipart_table.count() if uploads else 0,
         "outage": outage,

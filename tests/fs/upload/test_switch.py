@@ -298,7 +298,6 @@ def test_the_next_elected_node_finds_the_objects_of_a_renamed_directory(tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="the mount of a job has one round", raises=AssertionError)
 def test_a_file_that_exceeds_the_quota_holds_up_no_other_directory(tmp_path):
     async def story(node, mortal):
         async with node.running():
