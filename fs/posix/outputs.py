@@ -56,6 +56,7 @@ class Conduct(NamedTuple):
     versions: int = 0  # with new bytes
     busy_s: float = 0.0  # from its first change to its last
     rest_s: float = 0.0  # since its last change
+    is_synced: bool = False
 
 
 def is_part_of_save(key: str) -> bool:
@@ -83,6 +84,8 @@ def is_output(file: Conduct) -> bool:
     if file.size <= file.replaced_bytes:
         # A restart writes log.lammps anew. Half of state.dat must not replace the whole.
         return file.shape is Shape.TEXT and file.busy_s >= REST_S
+    if file.is_synced and not is_part:
+        return True
     if is_part or has_weights_suffix(file.key):
         is_new = not (file.replaced_bytes or file.kept_bytes)
         return file.busy_s >= SLOW_SAVE_S or (is_new and age_s >= patience_s)

@@ -226,12 +226,12 @@ class Snapshots:
 
     async def _needs_copy(self, attr: Attr) -> bool:
         open_files, file = self._open_files, self._written.of(attr)
-        if attr.ino in open_files.logs or not attr.size:
+        if not attr.size:
             return False
+        is_known, only_grows = file.edges is not None, await self._written.only_grows(attr)
         if not open_files.has_writers(attr.ino):  # the pin copies a small file at its next open
-            return file.is_edited and attr.size > COPY_BYTES
-        is_known = file.edges is not None
-        if not await self._written.only_grows(attr):
+            return not only_grows and attr.size > COPY_BYTES
+        if not only_grows:
             return True
         if open_files.writer_flags(attr.ino) & os.O_APPEND:
             return False

@@ -167,7 +167,10 @@ class WrittenFiles:
             return is_output(conduct)
         if not file.versions and conduct.busy_s + rest_s < FLUSH_S:
             return False
-        return is_output(conduct._replace(shape=await self.shape_of(attr)))
+        is_synced = Usage.SYNCED in usage_of(self._index, attr.ino) and bool(
+            file.versions or self._open_files.writer_flags(attr.ino) & os.O_DSYNC
+        )
+        return is_output(conduct._replace(shape=await self.shape_of(attr), is_synced=is_synced))
 
     # contents
 

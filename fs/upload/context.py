@@ -102,6 +102,10 @@ class RemoteFiles(Protocol):
         """Returns the contents of a small file, or the end of a large one, which is not verified. Raises FsError."""
         ...
 
+    def reader(self, attr: Attr) -> Callable[[int, int], bytes]:
+        """Returns a function for threads that reads a range of a version; no bytes if that fails."""
+        ...
+
     async def digests(self, key: str, attr: Attr) -> Digests:
         """Returns the checksums of the current version of a file. Raises FsError."""
         ...

@@ -34,6 +34,7 @@ from fs.upload.context import TransferContext
 from fs.upload.plan import PathSet
 from fs.upload.save_signs import SHORT_S, SaveSigns, is_complete, time_of
 from fs.upload.scheduler import Schedule
+from fs.upload.synced_order import is_plain_log
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -299,6 +300,11 @@ class Cuts:
             return HURRY_S if has_target or signs.has_deaths else LAST_SAVE_S
         if awaited:
             return LAST_SAVE_S
+        changes = self._differences.units.get(signs.unit, {})
+        if not all(map(is_plain_log, filter(None, map(changes.get, self._differences.outputs)))):
+            # outputs wait too; a forced cut leaves out the numbered checkpoints that are running
+            is_numbered = all(self._book.group_of(one.key) for one in signs.writing)
+            return self._book.settle_ns / 1e9 * (0.75 if signs.writing and is_numbered else 2)
         return (2 * self._book.settle_ns if has_target or not signs.series else PATIENCE_NS) / 1e9
 
 

@@ -35,7 +35,7 @@ from fs.upload.cuts import SAMPLES
 from fs.upload.differences import RECORDED, Difference, Version
 from fs.upload.object_writer import ObjectWriter
 from fs.upload.scheduler import APPEND_INTERVAL_NS, Schedule
-from fs.upload.synced_order import must_precede
+from fs.upload.synced_order import is_plain_log, must_precede
 
 PAUSE_RATIO = 20  # the time between two pauses, in multiples of the first
 HASHED_BYTES_PER_S = 512 << 20  # an upload hashes all of a file, also if it sends only the end
@@ -89,7 +89,7 @@ class OpenOutputs:
         """Returns whether a file that goes beside the rounds would pass a synced one."""
         differences, uid = self._differences, _attr(alone).uid
         return any(
-            must_precede(found)
+            (must_precede(found) or not is_plain_log(alone))
             and _attr(found).uid == uid
             and found.key not in differences.decisions
             for found in filter(None, map(differences.at, differences.synced - {alone.key}))
@@ -163,7 +163,8 @@ class OpenOutputs:
         return Usage.OUTPUT in usage or (is_log(key) and Usage.SYNCED in usage)
 
     def needs_snapshot(self, found: Difference) -> bool:
-        return found.key in self.fleeting or (found.is_output and not is_log(found.key))
+        is_output = found.new is not None and Usage.OUTPUT in found.new.usage
+        return is_output or found.key in self.fleeting
 
     def _has_work(self, changes: dict[str, Difference], open_keys: set[str]) -> bool:
         now_ns, refusal = self.transfer.now_ns(), self.transfer.caller.refusal
@@ -280,7 +281,11 @@ class CutSnapshots:
 
     def _with_snapshot(self, found: Difference, snapshot: Snapshot) -> Difference:
         assert found.new is not None
-        if snapshot.is_edited and snapshot.size > self._transfer.sizes.single_put_bytes:
+        old = found.old
+        is_same_size = old and old.size == snapshot.size and old.mtime_ns != snapshot.mtime_ns
+        if (
+            snapshot.is_edited or is_same_size
+        ) and snapshot.size > self._transfer.sizes.single_put_bytes:
             self._outputs.writer.note_rewritten(found.key)
         if snapshot.version <= found.new.attr.version:
             return found

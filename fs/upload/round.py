@@ -15,12 +15,11 @@ import functools
 import itertools
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import trio
 
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.names import is_log
 from fs.checkpoints.records import may_hold_weights
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
@@ -36,6 +35,7 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import Digests, hash_file
 from fs.storage.directory.shared_logs import COMPARED_BYTES
+from fs.storage.long_tail import LongTail
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import in_slices, run_in_thread
@@ -43,12 +43,12 @@ from fs.upload.context import SnapshotOutdated
 from fs.upload.cuts import SAMPLES, CutChoice
 from fs.upload.differences import Difference, Version
 from fs.upload.displacer import Displacer
-from fs.upload.object_writer import Check
+from fs.upload.object_writer import MAX_APPEND_BYTES, Check
 from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
 from fs.upload.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
 from fs.upload.staging import BEING_WRITTEN, LOOK_S, LOST, RETRY_S, RoundOwner, Staging
 from fs.upload.switch import Switch
-from fs.upload.synced_order import is_side_file, must_precede
+from fs.upload.synced_order import is_side_file
 
 BUSY_LOOK_S = 0.1  # between two looks at a save of many files, which shares the event loop
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
@@ -87,7 +87,6 @@ class Round(Staging):
             self._began_s, cut_ns = trio.current_time(), self._transfer.now_ns()
             spared = publisher.deletions.spared_in(self._unit)
             changes = await self._take_cut(choice)
-            outputs = {key: changes[key] for key in publisher.outputs.in_rounds[self._unit]}
             self._is_exact = not choice.is_forced and any(
                 map(self._is_new_weights, changes.values())
             )
@@ -96,9 +95,7 @@ class Round(Staging):
                 publisher.closed.add_to(changes, has_save=self._is_exact)
             if await publisher.safe.open_series(changes.values()):
                 return True
-            await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)
-            changes |= {key: found for key, found in outputs.items() if not is_log(key)}
-            self._missing += filter(must_precede, filter(None, map(outputs.get, publisher.claimed)))
+            await self._add_targets(changes, is_forced=choice.is_forced)
             left_out = [*publisher.claimed, *self._displacer.hold_back(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)
@@ -452,8 +449,19 @@ class Round(Staging):
         return directory is not None and directory.is_covered
 
     async def _append(self, key: str, new: Version, offset: int, check: Check) -> None:
+        if (size := new.attr.size) - offset > MAX_APPEND_BYTES:
+            _, digests = await self.new_lines(key, new, size)
+            tail = LongTail(self._reader_of(key, new), offset, size)
+            await self._writer.append(key, new, tail, digests, check)
+            return
         await self._writer.append(key, new, *await self.new_lines(key, new, offset), check)
         del self._new_lines[key, offset]
+
+    def _reader_of(self, key: str, new: Version) -> Callable[[int, int], bytes]:
+        if (pin := self._pins.get(key)) is not None:
+            return lambda offset, count: os.pread(pin.fd, count, offset)
+        assert self._transfer.remote is not None
+        return self._transfer.remote.reader(new.attr)
 
     async def new_lines(self, key: str, new: Version, offset: int) -> tuple[NewLines, Digests]:
         """Returns the bytes of an output from *offset* on, and the checksums of all its bytes."""

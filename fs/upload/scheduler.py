@@ -15,6 +15,7 @@ from fs.cache.eviction_policy import EvictionClass
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import has_temporary, is_log, is_staged
+from fs.checkpoints.pointers import is_tracker
 from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.logs import upload_interval_ns
@@ -32,6 +33,7 @@ REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably b
 UNKNOWN_REMOVAL_NS = 5 * 10**9  # until then, a numbered directory may follow its deleted file
 APPEND_INTERVAL_NS = 20 * 10**9  # users follow a log in the store
 MAX_BACKLOG = 2
+NOTE_BYTES = 1024
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 KEPT = UploadDecision(UploadAction.HOLD, "it is retained, or part of the last safe checkpoint")
 
@@ -122,17 +124,29 @@ class Schedule:
     def choose_backlog(self, unit: str, now_ns: int) -> None:
         """Chooses all checkpoints that wait only for their turn, so that a cut leaves none out.
 
-        With a long backlog the newest still goes first: each cut would take longer than the one before.
+        With a long backlog the newest still goes first: each cut would take longer than the one before. That is
+        not so if they are synced, and a later note of progress may rely on all of them.
         """
         for name, key in self._rules.items():
             is_always = self.policy.rule_for(key).persist.mode is PersistMode.ALWAYS
             if is_always and self.differences.unit_of(key) == unit:
                 series = self._series.get(name)
                 waiting = [seen.name for seen in series.groups if self._is_busy(seen.name)]
-                for checkpoint in waiting if len(waiting) <= MAX_BACKLOG else ():
+                takes_all = len(waiting) <= MAX_BACKLOG or self._has_note_after(unit, waiting)
+                for checkpoint in waiting if takes_all else ():
                     if series.choose(checkpoint, now_ns):
                         with self._index.transaction():
                             self._series.save(name)
+
+    def _has_note_after(self, unit: str, checkpoints: list[str]) -> bool:
+        changes, names = self.differences.units.get(unit, {}), set(checkpoints)
+        synced = filter(None, map(changes.get, self.differences.synced))
+        return any(found.checkpoint in names for found in synced) and any(
+            found.is_synced or (found.size < NOTE_BYTES and not is_log(key))
+            for key, found in changes.items()
+            if found.has_new_contents and not (found.checkpoint or found.new_names)
+            if not (key.endswith("/") or is_tracker(key))
+        )
 
     def _review_series(self, name: str, now_ns: int) -> None:
         """Chooses a checkpoint of one series if an upload is due."""

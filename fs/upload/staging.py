@@ -56,12 +56,19 @@ from fs.upload.scheduler import Schedule
 from fs.upload.scopes import Scopes
 from fs.upload.store_side import SafeStore
 from fs.upload.switch import SwitchOwner
-from fs.upload.synced_order import deletions_behind, held_behind, is_side_file, must_precede
+from fs.upload.synced_order import (
+    deletions_behind,
+    held_behind,
+    is_plain_log,
+    is_side_file,
+    must_precede,
+)
 
 RETRY_S = 0.1
 LOOK_S = 1.0
 MAX_STAGED = 64  # files of a cut that go in parts although one request could carry them
 MAX_READ, MAX_READ_BYTES = 2000, 8 << 20  # small files of a cut that are read at once
+REWRITE_NS = 30 * 10**9  # for a synced file that was emptied to get its next contents
 SPACE_S = 3.0  # for early deletions to make room for weights
 ABANDON_AFTER_NS = 10 * 10**9
 # each pin is a descriptor; small files beyond that are read when it is their turn
@@ -168,6 +175,7 @@ class Staging:
                 held[found.key] = _NAMES_UPLOAD
             if found.checkpoint in self._running and not (found.forced or found.is_output):
                 held.setdefault(found.key, BEING_WRITTEN)
+        self._missing += self._unclosed_saves()
         while True:
             large_bytes = self._transfer.sizes.single_put_bytes
             held = self._held_by_order() | held
@@ -199,6 +207,42 @@ class Staging:
                 raise SnapshotOutdated  # the rest would be no cut
             held |= lost
 
+    async def _add_targets(self, changes: dict[str, Difference], *, is_forced: bool) -> None:
+        """Shows the keeper's targets as they were saved. An older version hides no synced one from later changes."""
+        publisher = self._publisher
+        keys = {*publisher.differences.synced, *publisher.outputs.in_rounds[self._unit]}
+        before = list(filter(None, map(changes.get, keys | self._open.taken.keys())))
+        await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)
+        for found in before:
+            now = changes.get(found.key)
+            if found.is_output and found.key in publisher.claimed and must_precede(found):
+                self._missing.append(found)
+            if found.new is None or (
+                now is not None and now.new and now.new.attr == found.new.attr
+            ):
+                continue
+            if found.new_names or (now and now.new_names) or is_plain_log(found):
+                continue
+            if found.is_output or (must_precede(found) and not is_forced):
+                changes[found.key] = found
+            elif must_precede(found):
+                self._missing.append(found._replace(since_ns=found.new.attr.mtime_ns))
+
+    def _unclosed_saves(self) -> list[Difference]:
+        """Returns the open files of those running checkpoints that lack nothing but a close."""
+        by_name: dict[str, list[Difference | None]] = {}
+        for key in self._publisher.outputs.open_keys() if self._running else ():
+            if (group := self._publisher.schedule.place(key)[1]) and group.name in self._running:
+                by_name.setdefault(group.name, []).append(self._snapshot.get(key))
+        early_ns = self._transfer.now_ns() - 2 * REWRITE_NS
+        return [
+            found
+            for files in by_name.values()
+            if all(one and one.is_synced and one.since_ns > early_ns for one in files)
+            for found in files
+            if found and not found.is_output
+        ]
+
     def _with_outputs(self, held: dict[str, UploadDecision]) -> dict[str, UploadDecision]:
         """Lets the outputs go with any other change, and alone only at their intervals."""
         outputs, changes, taken = self._publisher.outputs, self._snapshot, self._open.taken
@@ -226,6 +270,9 @@ class Staging:
         can_keep = False
         for key, why in lost.items():
             found, now = self._snapshot[key], self._transfer.paths.find(key)
+            is_emptied = found.is_synced and not (found.size or found.checkpoint)
+            if is_emptied and self._transfer.now_ns() < found.since_ns + REWRITE_NS:
+                self._missing.append(found)
             if found.new is None or not (must_precede(found) or key in self._open.taken):
                 continue
             has_gone_on = now is None or now.version != found.new.attr.version

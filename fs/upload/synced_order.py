@@ -22,6 +22,11 @@ def must_precede(found: Difference) -> bool:
     return found.is_synced and found.size > 0 and (found.is_output or not found.checkpoint)
 
 
+def is_plain_log(found: Difference) -> bool:
+    """Returns whether a change only adds lines that users follow, and that no program has synced."""
+    return found.has_new_contents and is_log(found.key) and not found.is_synced
+
+
 def is_side_file(found: Difference) -> bool:
     """Returns whether a cut without this file is no mixture of two saves."""
     if found.checkpoint or found.is_synced or found.new_names or found.key.endswith("/"):
@@ -42,9 +47,8 @@ def held_behind(missing: Difference, changes: Iterable[Difference]) -> dict[str,
         changed_ns = found.since_ns
         if found.new is not None:
             changed_ns = max(changed_ns, found.new.attr.ctime_ns, found.new.attr.mtime_ns)
-        is_plain_log = found.has_new_contents and is_log(found.key) and not found.is_synced
         is_above = found.key.endswith("/") and missing.key.startswith(found.key)
-        if changed_ns >= missing.since_ns and not (is_plain_log or is_above):
+        if changed_ns >= missing.since_ns and not (is_plain_log(found) or is_above):
             held[found.key] = decision
     return held
 

@@ -1,4 +1,4 @@
-"""Extends a log in place, so that `tail -f` sees its new lines.
+"""Extends a growing file in place. That costs only its new bytes, and `tail -f` sees them.
 
 Invariants:
 - Checksums prove beforehand that the file and the new bytes together are the new version. No byte is overwritten.
@@ -11,11 +11,12 @@ import contextlib
 import os
 import secrets
 import time
+from collections.abc import Iterator
 
 import xxhash
 
 from fs.storage.base import PIECE_BYTES, AppendedBeside, BodyReader, CannotAppend, Meta, ObjectInfo
-from fs.storage.checksums import Digests
+from fs.storage.checksums import MIN_BLOCK_BYTES, Digests
 from fs.storage.directory.atomic_files import apply_changes, write_all
 from fs.storage.directory.attributes import (
     AttributeTable,
@@ -25,10 +26,13 @@ from fs.storage.directory.attributes import (
 )
 from fs.storage.directory.permissions import if_permitted
 from fs.storage.directory.tree import descriptor
+from fs.storage.long_tail import LongTail
 from fs.storage.object_metadata import parse_metadata
 
 
-def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, meta: Meta) -> str:
+def append_in_place(
+    table: AttributeTable, path: bytes, key: str, tail: bytes | LongTail, meta: Meta
+) -> str:
     """Appends *tail* to the object *key* at *path*. Returns its ETag. Raises CannotAppend, OSError."""
     with contextlib.ExitStack() as stack:
         try:
@@ -46,9 +50,12 @@ def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, m
         size = old.size + len(tail)
         wanted = parse_metadata(dict(meta), size)
         # an interrupted attempt has left these bytes
-        written = os.pread(fd, min(status.st_size - old.size, len(tail) + 1), old.size)
+        written = status.st_size - old.size
         if not (
-            tail.startswith(written)
+            all(
+                os.pread(fd, stop - start, old.size + start) == tail[start:stop]
+                for start, stop in _pieces(0, written)
+            )
             and wanted.digests
             and has_checksums(fd, old, tail, wanted.digests)
         ):
@@ -57,7 +64,8 @@ def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, m
         growing = size, max(time.time_ns(), status.st_mtime_ns, wanted.mtime_ns or 0)
         table.save(fd, key, ObjectAttributes(old.etag, old_meta, old.size, times, growing=growing))
         apply_changes(fd, old_meta, meta)
-        write_all(fd, BodyReader(tail[len(written) :]), status.st_size)
+        for start, stop in _pieces(written, len(tail)):
+            write_all(fd, BodyReader(tail[start:stop]), old.size + start)
         os.fdatasync(fd)
         if wanted.mtime_ns is not None:
             with if_permitted():
@@ -71,7 +79,11 @@ def append_in_place(table: AttributeTable, path: bytes, key: str, tail: bytes, m
         return etag
 
 
-def has_checksums(fd: int, old: ObjectInfo, tail: bytes, wanted: Digests) -> bool:
+def _pieces(start: int, stop: int) -> Iterator[tuple[int, int]]:
+    return ((at, min(at + MIN_BLOCK_BYTES, stop)) for at in range(start, stop, MIN_BLOCK_BYTES))
+
+
+def has_checksums(fd: int, old: ObjectInfo, tail: bytes | LongTail, wanted: Digests) -> bool:
     """Returns whether an object and *tail* have the *wanted* checksums. Reads only the blocks that are unknown."""
     known = parse_metadata(old.meta, old.size).digests
     for number in range(wanted.block_count):
@@ -82,7 +94,8 @@ def has_checksums(fd: int, old: ObjectInfo, tail: bytes, wanted: Digests) -> boo
             state, end = xxhash.xxh3_128(), min(start + length, old.size)
             for offset in range(start, end, PIECE_BYTES):
                 state.update(os.pread(fd, min(PIECE_BYTES, end - offset), offset))
-            state.update(tail[max(0, start - old.size) : max(0, start + length - old.size)])
+            for first, stop in _pieces(max(0, start - old.size), start + length - old.size):
+                state.update(tail[first:stop])
             checksum = state.digest()
         if checksum != wanted.block(number):
             return False

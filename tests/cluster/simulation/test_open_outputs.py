@@ -106,6 +106,8 @@ def test_a_growing_file_costs_its_new_bytes(tmp_path, monkeypatch, small_copies,
 
     for module in appending, atomic_files, parts:
         monkeypatch.setattr(module, "write_all", counted)
+    monkeypatch.setattr("fs.upload.round.MAX_APPEND_BYTES", 150_000)
+    monkeypatch.setattr("fs.storage.long_tail.MIN_BLOCK_BYTES", 70_001)
 
     async def story(job):
         await job.files.open(3, "md.xtc", os.O_RDWR | os.O_CREAT | os.O_TRUNC)
