@@ -21,6 +21,7 @@ class Usage(enum.IntFlag):
     SYNCED = 1  # by fsync(2), or in a way that passthrough hides
     OUTPUT = 2  # its writers go on between its versions, and it is not half of a save
     CONTINUED = 4  # a writer has changed it without emptying it first
+    STEPWISE = 8  # some of its bytes may have been synced long before its last change
 
 
 def usage_of(index: Index, ino: int) -> Usage:

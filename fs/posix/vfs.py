@@ -274,6 +274,8 @@ class Vfs:
             queued = self.arena.reclaimer.queued
             self._save_version(attr, truncates=change.size == 0)
             old_size = attr.size
+            if change.size > old_size:
+                self._written.note_sized(ino)
             attr = await self._shrink(attr, change.size)
             attr = self._truncate(attr, change.size)
             self._note_writer(ino, None)

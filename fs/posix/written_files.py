@@ -48,6 +48,8 @@ class WrittenFile:
     changed_s: float = math.inf
     is_emptied: bool = False  # and has had no version since
     is_edited: bool = False
+    is_sized: bool = False  # by ftruncate(2), as for a mapping
+    first_version: Stamp | None = None
     has_grown: bool = True  # with its last change
     shape: Shape | None = None
     edges: tuple[Stamp, bytes] | None = None  # a checksum of its first and last bytes
@@ -100,6 +102,10 @@ class WrittenFiles:
                 Stamp(0, 0), replaced_bytes=replaced_bytes, is_emptied=True
             )
 
+    def note_sized(self, ino: int) -> None:
+        if (file := self._files.get(ino)) is not None:
+            file.is_sized = True
+
     # usage
 
     async def before_version(self, attr: Attr, *, is_sync: bool) -> None:
@@ -107,17 +113,29 @@ class WrittenFiles:
         open_files, usage = self._open_files, usage_of(self._index, attr.ino)
         if is_sync and (attr.ino in self._files or not self._is_stored(attr)):
             usage |= Usage.SYNCED
-        is_written = open_files.has_writers(attr.ino) and attr.ino not in open_files.logs
-        if is_written and (is_sync or open_files.has_unsaved_bytes(attr)):
-            file = self.look_at(attr)
-            if is_sync and open_files.may_hide_stores(attr.ino):
-                _note_change(file)
-            if file.is_emptied:
-                usage &= ~Usage.OUTPUT
-            if file.first_s < math.inf or file.is_emptied:
-                usage = usage | Usage.CONTINUED if file.kept_bytes else usage & ~Usage.CONTINUED
+        if not open_files.has_writers(attr.ino):
+            closed = self._files.get(attr.ino)
+            if Usage.SYNCED in usage and closed is not None and closed.kept_bytes:
+                usage |= Usage.STEPWISE
+            await self._record(attr.ino, usage)
+            return
+        file, is_log_file = self.look_at(attr), attr.ino in open_files.logs
+        may_be_mapped = (file.is_sized or file.kept_bytes > 0) and self.may_have_stores(attr.ino)
+        if is_sync and open_files.may_hide_stores(attr.ino):
+            _note_change(file)
+        if file.is_emptied:
+            usage &= Usage.SYNCED
+        if file.stamp.size:
+            file.is_emptied, file.first_version = False, file.first_version or file.stamp
+        if file.kept_bytes and file.first_s < math.inf and not is_log_file:
+            usage |= Usage.CONTINUED
+        has_steps = Usage.CONTINUED in usage or file.first_version not in (None, file.stamp)
+        has_steps |= is_log_file and 0 < file.kept_bytes < file.stamp.size
+        syncs_unseen = may_be_mapped or open_files.writer_flags(attr.ino) & os.O_DSYNC
+        if syncs_unseen or (has_steps and Usage.SYNCED in usage):
+            usage |= Usage.SYNCED | Usage.STEPWISE
+        if not is_log_file and (is_sync or open_files.has_unsaved_bytes(attr)):
             file.versions += 1
-            file.is_emptied &= not file.stamp.size
             if file.versions > 2 and Usage.OUTPUT not in usage and await self._is_output(attr):
                 usage |= Usage.OUTPUT
         await self._record(attr.ino, usage)
@@ -131,6 +149,9 @@ class WrittenFiles:
         file.hashed_s = file.hashed_s or now_s
         if now_s > file.hashed_s + max(FLUSH_S, attr.size / HASHED_BYTES_PER_S):
             await self.find_stores(attr)
+        is_array = file.is_sized or self._open_files.was_mapped(attr.ino)
+        if is_array and self.may_have_stores(attr.ino):
+            await self.note_synced(attr.ino)
         was_output = Usage.OUTPUT in usage_of(self._index, attr.ino) and not file.is_emptied
         if is_known := was_output or await self._is_output(attr):
             await self.only_grows(attr)
@@ -141,7 +162,8 @@ class WrittenFiles:
         return is_known
 
     async def note_synced(self, ino: int) -> None:
-        await self._record(ino, usage_of(self._index, ino) | Usage.SYNCED)
+        """Notes that a program can sync a file unseen."""
+        await self._record(ino, usage_of(self._index, ino) | Usage.SYNCED | Usage.STEPWISE)
 
     async def _record(self, ino: int, usage: Usage) -> None:
         attr = self._index.current_attr(ino)

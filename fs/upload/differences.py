@@ -38,6 +38,7 @@ from fs.upload.retention import Retention
 
 PAGE_ENTRIES = 200
 TOP = ""
+_STEPWISE = Usage.STEPWISE | Usage.OUTPUT
 RECORDED = 0  # the number of a difference that comes from the record of a checkpoint
 _SQL_CHANGE_RANGE = f"""
 INSERT OR IGNORE INTO changed SELECT *,0,0 FROM (
@@ -101,6 +102,11 @@ class Difference(NamedTuple):
     def is_synced(self) -> bool:
         """Whether it has new contents of a file that a program has synced."""
         return self.new is not None and Usage.SYNCED in self.new.usage and self.has_new_contents
+
+    @property
+    def is_stepwise(self) -> bool:
+        """Whether any other change of its cut may rely on a part of its new contents."""
+        return self.is_synced and self.new is not None and bool(self.new.usage & _STEPWISE)
 
     @property
     def is_output(self) -> bool:

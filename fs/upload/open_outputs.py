@@ -293,7 +293,7 @@ class CutSnapshots:
             version=snapshot.version, size=snapshot.size, mtime_ns=snapshot.mtime_ns
         )
         # its bytes are newer than the other changes of the cut, which may rely on them
-        new = found.new._replace(attr=attr, usage=Usage.OUTPUT | Usage.SYNCED)
+        new = found.new._replace(attr=attr, usage=Usage.OUTPUT | Usage.SYNCED | Usage.STEPWISE)
         return found._replace(new=new, number=RECORDED)
 
     async def _on_each(

@@ -223,7 +223,7 @@ class Staging:
                 continue
             if found.new_names or (now and now.new_names) or is_plain_log(found):
                 continue
-            if found.is_output or (must_precede(found) and not is_forced):
+            if found.is_output or (must_precede(found) and (found.is_stepwise or not is_forced)):
                 changes[found.key] = found
             elif must_precede(found):
                 self._missing.append(found._replace(since_ns=found.new.attr.mtime_ns))
