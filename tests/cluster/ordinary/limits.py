@@ -1,8 +1,11 @@
 """Tells the documented limits from other violations of the order. They are counted apart."""
 
+from os.path import dirname
+
 from fs.checkpoints.names import is_log
 
-IN_SWITCH, LIVE_LOG = LIMITS = "limit of a switch", "limit of a log"
+LIMITS = "limit of a switch", "limit of a rotation", "limit of a log"
+IN_SWITCH, ROTATION, LIVE_LOG = LIMITS
 
 
 def judge_with_limits(program, oracle, found, *, is_in_switch):
@@ -18,9 +21,14 @@ def judge_with_limits(program, oracle, found, *, is_in_switch):
         if (rest := oracle.judge(found, ahead, behind)) is None:
             return violation._replace(rule=IN_SWITCH)
         violation = rest._replace(text=f"{rest.text}, in a switch")
+    # A checkpoint that the job has deleted may leave as soon as the store has a newer one.
+    saves = {path for path in program.paths["saves"] if "last" not in path}
+    newest = max((path for path in saves & found.keys() if "optimizer" in path), default="")
+    ahead = ahead | {path for path in saves - found.keys() if dirname(path) < dirname(newest)}
+    if oracle.judge(found, ahead, behind) is None:
+        return violation._replace(rule=ROTATION)
     # For `tail -f`, the lines of a log that is never synced pass a numbered checkpoint.
     logs = {path for path in outputs if is_log(path)} - oracle.synced_paths
-    saves = {path for path in program.paths["saves"] if "last" not in path}
     if oracle.judge(found, ahead | logs, behind) or oracle.judge(found, ahead, behind | saves):
         return violation
     return violation._replace(rule=LIVE_LOG)
