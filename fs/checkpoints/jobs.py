@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import bisect
 import enum
 import functools
 import itertools
@@ -16,7 +17,7 @@ import math
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, count_saves, saves_of, under_final_names
@@ -124,8 +125,10 @@ def job_of(
         if _is_pool(children, group_of) or _is_launcher(writers[parent_id], children):
             children.clear()
     families = {one.id: _with_helpers(one, helpers.get(one.id, [])) for one in writers.values()}
-    keys = {write.key for writer in writers.values() for write in writer.writes}
-    committed = set(filter(is_commit, keys)) if is_commit else set()
+    committed = defaultdict(list)
+    for write in (write for writer in writers.values() for write in writer.writes):
+        if is_commit and is_commit(write.key):
+            committed[posixpath.dirname(write.key)].append(write)
     found = [_Trace(families.pop(first.id), group_of, committed)]
     bonds = {first.id: _Bond.RANKS}
     others = [_Trace(writer, group_of, committed) for writer in families.values() if writer.writes]
@@ -156,7 +159,7 @@ def job_of(
 
 def _is_pool(children: list[Writer], group_of: GroupOf) -> bool:
     """Returns whether children work side by side through numbered files, which are no save of their parent."""
-    traces = (_Trace(child, group_of, ()) for child in children)
+    traces = (_Trace(child, group_of, {}) for child in children)
     pairs = itertools.pairwise(trace for trace in traces if trace.weights)
     return any(
         max(one.writer.born_ns, other.writer.born_ns) < min(one.until_ns, other.until_ns)
@@ -253,9 +256,11 @@ def _is_helper(child: Writer, parent: Writer, group_of: GroupOf) -> bool:
 
 
 class _Trace:
-    """The weights that a process has written. *committed*: the keys of all files of a `commit`."""
+    """The weights that a process has written. *committed*: the changes of all files of a `commit`, by directory."""
 
-    def __init__(self, writer: Writer, group_of: GroupOf, committed: Collection[str]) -> None:
+    def __init__(
+        self, writer: Writer, group_of: GroupOf, committed: Mapping[str, list[Write]]
+    ) -> None:
         self._committed = committed
         self.writer = writer
         self.group_of = group_of
@@ -293,16 +298,37 @@ class _Trace:
     @functools.cached_property
     def commits(self) -> set[str]:
         """The directories of the files that end its saves."""
-        directories, committed = set(), set(map(posixpath.dirname, self._committed))
+        directories, committed = set(), self._committed.keys()
         for path in self.keys if self._committed and self.repeats else ():
             while path and path not in committed:
                 path = posixpath.dirname(path)
             directories.add(path)
-        return directories & committed
+        return {path for path in directories & committed if self._keeps_step(self._committed[path])}
+
+    def _keeps_step(self, commits: list[Write]) -> bool:
+        """Returns whether it saves once for each commit. The other jobs of a sweep have a pace of their own."""
+        if self.own_commits:
+            return True
+        own = (one for one in commits if one.writer == commits[0].writer)
+        times_ns = sorted(one.began_ns for one in own if one.kind is not Kind.DELETE)
+        saves = defaultdict(list)
+        for write in self.weights:
+            at = bisect.bisect(times_ns, write.began_ns - SECOND_NS)  # the clocks of nodes differ
+            ended_ns = self.until_ns if write.is_open else write.ended_ns
+            if at < len(times_ns) and ended_ns > times_ns[at] + SECOND_NS:
+                return False
+            saves[bisect.bisect(times_ns, write.began_ns)].append(write.key)
+        # It has neither skipped most commits, nor mostly saved twice for one.
+        periods, regular = range(min(saves), len(times_ns)), 0
+        for keys in filter(None, map(saves.get, periods)):
+            series = {group.name: group.series for group in map(self.group_of, keys) if group}
+            regular += len(set(keys)) == len(keys) and len({*series.values()}) == len(series)
+        return 3 * regular >= 2 * len(periods)
 
     @functools.cached_property
     def own_commits(self) -> set[str]:
-        return {write.role for write in self.writer.writes if write.key in self._committed}
+        keys = {write.key for writes in self._committed.values() for write in writes}
+        return {write.role for write in self.writer.writes if write.key in keys}
 
     @functools.cached_property
     def takes_numbers(self) -> bool:

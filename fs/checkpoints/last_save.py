@@ -202,15 +202,15 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
 
 
 def _is_whole_without_best(case: ComparedSave) -> bool:
-    """Returns whether the job has set `latest` to a numbered checkpoint, and only then overwritten best.pt."""
+    """Returns whether the job has finished its save, and only then overwritten best.pt."""
     save = case.save
     best = [file for file in save.large if case.job.is_best(file.key)]
     own = [file for file in save.files.values() if not case.job.is_best(file.key)]
-    if save.is_committed is False or case.missing or not any(map(is_tracker, save.ending)):
+    if not own or not case.precedents or any(file.replaced_ns is None for file in best):
         return False
-    if any(file.replaced_ns is None for file in best) or any(_how_torn(case, one) for one in own):
+    if save.is_committed is False or case.missing or any(_how_torn(case, one) for one in own):
         return False
-    return all(case.facts.group_of(file.key) for file in save.large if file not in best)
+    return bool(save.ending) or not case.lacks_distant_file
 
 
 def _is_first_attempt(case: ComparedSave) -> bool:
@@ -386,6 +386,15 @@ def _whole_save(case: ComparedSave) -> list[Write]:
     for later in case.job.saves[case.job.saves.index(save) :]:
         if later.kind & save.kind or not later.kind:
             writes += later.writes
+    # epoch_3/ and its state stay with their weights, however soon step_4/ follows.
+    others = (other for other in case.job.saves if other.kind.isdisjoint(save.kind))
+    finished = case.checkpoints_of(one.key for other in others for one in other.large)
+    finished -= case.checkpoints_of(one.key for one in writes if one.role in save.kind)
+    writes = [
+        write
+        for write in writes
+        if write.kind in (Kind.DELETE, Kind.MOVE) or not finished & case.checkpoints_of([write.key])
+    ]
     # state.json must not keep the step of a save that is undone.
     writes += case.distant_files()
     torn = [write for write in case.job.last_weights if _is_torn_export(case, write)]

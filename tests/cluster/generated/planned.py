@@ -11,6 +11,7 @@ from fs.checkpoints.commits import with_commits
 from fs.checkpoints.comparison import Facts
 from fs.checkpoints.jobs import job_of
 from fs.checkpoints.last_save import decide
+from fs.checkpoints.mixtures import with_partners
 from fs.checkpoints.names import is_staged, recognise
 from fs.checkpoints.records import SavedFile, replace
 from fs.checkpoints.undo import Scene, UndoRefusal, plan_undo
@@ -26,13 +27,14 @@ def to_ns(at_s):
 
 
 class RecordedJob:
-    """The files and the record of writers after the first *done* calls of a script."""
+    """The files and the record of writers after the first *done* calls of a script, and *other* calls."""
 
-    def __init__(self, script, done):
+    def __init__(self, script, done, other=()):
         self._script = script
         self._now, self._contents, self._closed, self._writes = {}, {}, [], {}
         self._last_of = {}  # by inode: the number of the call that has opened it
-        for number, call in enumerate(script.calls[:done], 1):
+        calls = sorted([*script.calls[:done], *other], key=lambda call: call.at_s)
+        for number, call in enumerate(calls, 1):
             if call.kind not in ("log", "wait"):
                 self._make(number, call)
 
@@ -75,7 +77,7 @@ class RecordedJob:
 
     def decision(self, killed_s):
         writers = {}
-        for rank in range(self._script.habits.ranks):
+        for rank in range(self._script.processes):
             own = tuple(one for one in self._writes.values() if one.writer == (0, rank))
             life = to_ns(0), None, to_ns(killed_s), signal.SIGKILL
             writers[0, rank] = Writer((0, rank), rank + 1, "python", *life, writes=own)
@@ -85,7 +87,8 @@ class RecordedJob:
             return bool(commit) and is_commit(commit, key) and not is_staged(key)
 
         job = with_commits(job_of(writers[0, 0], writers, group_of, ends_save), ends_save, [])
-        return decide(job, Facts(group_of=group_of, commit=commit))
+        decision = decide(job, Facts(group_of=group_of, commit=commit))
+        return with_partners(decision, group_of, to_ns(killed_s)) if decision.writes else decision
 
     def tree_after(self, decision):
         """Returns the contents by path after the recovery; None if that changes nothing."""

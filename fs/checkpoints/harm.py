@@ -1,0 +1,139 @@
+"""Refuses a recovery that may leave a job worse off than its death has. Pure.
+
+Invariants:
+- These checks only refuse. They never choose a save, and add no file to one.
+- They apply only if no file is lost. The directory then stays as it would be without ckptfs.
+- They read the order of the job's changes, because uneven pauses can put the border between two saves anywhere.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, defaultdict
+
+from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
+from fs.checkpoints.last_save import Decision, Evidence
+from fs.checkpoints.names import is_result
+from fs.checkpoints.writes import SECOND_NS, Kind, Write, WriterId
+
+
+def harm_of(decision: Decision) -> str:
+    """Returns why the changes of a decision must not be undone, or ""."""
+    if decision.is_loss:
+        return ""
+    job, undone = decision.job, set(decision.writes)
+    if change := _overtaking_change(job.saves, undone):
+        return f"its process has changed {change.key} since, and that would stay"
+    changes = under_final_names({write for writer in job.writers for write in writer.writes})
+    files = [
+        write
+        for write in sorted(changes, key=lambda write: write.began_ns)
+        if write.kind in (Kind.FILE, Kind.LINK)
+        and not (job.is_best(write.key) or is_result(write.key))
+    ]
+    if change := _end_of_finished_save(decision, files, undone):
+        return f"{change.key} has ended a whole save before that, which would be undone too"
+    if change := _staying_opening(decision, files, undone):
+        return f"{change.key} may belong to that save, and would stay"
+    return ""
+
+
+def _overtaking_change(saves: list[Burst], undone: set[Write]) -> Write | None:
+    """Returns an overwrite or a deletion of a save that would stay, although an earlier overwrite is undone."""
+    since_ns: dict[WriterId, int] = {}
+    for write in sorted(undone, key=lambda one: one.ended_ns):
+        if write.replaced_ns is not None and not write.is_open:
+            since_ns.setdefault(write.writer, write.ended_ns)
+    for write in (one for save in saves for one in save.writes if one not in undone):
+        destroys = write.kind is Kind.DELETE or write.replaced_ns is not None
+        if destroys and write.began_ns > since_ns.get(write.writer, write.began_ns):
+            return write
+    return None
+
+
+def _end_of_finished_save(
+    decision: Decision, files: list[Write], undone: set[Write]
+) -> Write | None:
+    """Returns an undone file that has ended the save before too, after as many weights.
+
+    That is `latest` in "b/model.pt, latest, half of a/model.pt", and optim.pt in "epoch_1.pt, optim.pt, half of
+    step_3.pt".
+    """
+    saved = undone.union(*(save.writes for save in decision.job.saves))
+    files = [file for file in files if file in saved]
+    weights = [file for file in files if file.role in decision.save.large_roles]
+    # In a long save, only the first weights of each process follow the end of the save before.
+    for end in _rewritten_ends(decision, files, undone):
+        *earlier, previous = (
+            one for one in files if one.key == end.key and one.began_ns < end.began_ns
+        )
+        since_ns = earlier[-1].began_ns if earlier else 0
+        old = [one for one in weights if since_ns < one.began_ns <= previous.began_ns]
+        new = [one for one in weights if previous.began_ns < one.began_ns <= end.began_ns]
+        counts = Counter(one.writer for one in new)
+        if not new or counts != Counter(one.writer for one in old):
+            continue
+        is_torn = decision.evidence is Evidence.CERTAIN
+        if any(one.is_open or (is_torn and one.key == decision.key) for one in (*new, end)):
+            continue
+        later = [one for one in weights if one.began_ns > end.began_ns]
+        if not later and decision.evidence is not Evidence.GUESSED:
+            continue  # the save lacks its marker, or has a torn small file
+        if any(one.writer not in counts for one in later):
+            continue  # the job has more ranks now
+        is_inside = any(
+            one.key == end.key and one not in undone and _follows_at_once(following, one)
+            for one, following in itertools.pairwise(files)
+        )
+        if not is_inside or (later and not _follows_at_once(later[0], end)):
+            return end
+    return None
+
+
+def _rewritten_ends(decision: Decision, files: list[Write], undone: set[Write]) -> list[Write]:
+    """Returns the undone versions of the name with which the save before has ended."""
+    earlier = (save for save in decision.job.saves if save.began_ns < decision.save.began_ns)
+    staying = {write for save in earlier for write in save.writes} - undone
+    rewritten = {write.key for write in undone}
+    last = max(staying.intersection(files), key=lambda one: one.ended_ns, default=None)
+    if last is None or last.key not in rewritten:
+        return []
+    return [
+        one
+        for one in files
+        if one in undone and one.key == last.key and one.began_ns > last.began_ns
+    ]
+
+
+def _follows_at_once(write: Write, earlier: Write) -> bool:
+    return write.began_ns - earlier.ended_ns < MIN_PAUSE_NS
+
+
+def _staying_opening(decision: Decision, files: list[Write], undone: set[Write]) -> Write | None:
+    """Returns a state.json that the job overwrites once before each save, if only the weights would go back."""
+    save = decision.save
+    first = next((one for one in files if one in undone and one.role in save.large_roles), None)
+    if first is None:
+        return None
+    alike = ([one for one in other.large if one.role == first.role] for other in decision.job.saves)
+    starts_ns = sorted(min(one.began_ns for one in weights) for weights in alike if weights)
+    starts_ns = [at_ns for at_ns in starts_ns if at_ns <= first.began_ns]
+    versions, pauses_ns, busy_ns = defaultdict(list), {}, 0
+    for file in files:
+        if file.role in save.large_roles:
+            busy_ns = max(busy_ns, file.ended_ns)
+        else:
+            versions[file.key].append(file)
+            pauses_ns[file] = file.began_ns - busy_ns
+    for own in versions.values():
+        if len(own) < 2 or own[-1] in undone or pauses_ns[own[-1]] <= SECOND_NS:
+            continue
+        pairs = list(zip(reversed(own), reversed(starts_ns), strict=False))[::-1]
+        times_ns = [at_ns for file, start_ns in pairs for at_ns in (file.began_ns, start_ns)]
+        if len(pairs) < 2 or times_ns != sorted(times_ns):
+            continue  # progress.json has a pace of its own
+        # The record of a long job may begin inside a save.
+        came_first = own[0].replaced_ns is None and len(own) == len(starts_ns)
+        if came_first or any(at_ns - one.ended_ns < pauses_ns[one] for one, at_ns in pairs[1:]):
+            return own[-1]
+    return None

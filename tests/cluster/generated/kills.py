@@ -1,0 +1,134 @@
+"""Counts the harm of recoveries beside a plain directory: python -m tests.cluster.generated.kills KIND 0 200
+
+even       the job pauses for 90 s between its saves; every second job has `commit`
+uneven     its pauses last 4.5 to 270 s, as with saves by step, by epoch and on a signal
+two-kinds  uneven, and every third save is named epoch_N, the others step_N
+chatty     it rewrites progress.json every 10 s between its saves
+sweep      two other jobs save beside it, and are never quiet together
+"""
+
+import argparse
+import functools
+import random
+from collections import Counter
+
+from tests.cluster.generated.habits import ERROR, MIXTURE
+from tests.cluster.generated.oracle import NEVER_EXISTED, StateOracle
+from tests.cluster.generated.planned import RecordedJob
+from tests.cluster.generated.script import JobScript
+from tests.cluster.generated.trees import SWEEP, Contents, JobCall
+
+KINDS = "even", "uneven", "two-kinds", "chatty", "sweep"
+KILLS = 6  # of each job
+PROGRESS = "progress.json"
+NO_RESUME = "does not resume"
+MADE_WORSE, SAVE_LOST, OTHERS_WORK = "made worse", "loses a finished save", "undoes another job"
+
+
+class _TwoKinds:
+    def format(self, step):
+        return f"step_{step}" if step % 3 else f"epoch_{step}"
+
+
+class KilledJob:
+    def __init__(self, kind, seed):
+        habits = {"samplers": 0, "waits_after": 0, "persist": "always"}
+        if kind == "sweep":
+            habits["force"] = kind
+        if kind == "two-kinds":
+            habits |= {"pattern": _TwoKinds(), "layout": ("directories", "files")[seed // 2 % 2]}
+        self.script = script = JobScript(seed, has_commit=seed % 2 == 1, **habits)
+        pauses_s = [begin_s - script.pause_s for begin_s in script._begins_s.values()]
+        if kind in ("uneven", "two-kinds"):
+            self._stretch(pauses_s)
+        self._progress = []
+        for began_s in pauses_s if kind == "chatty" else ():
+            for at_s in (began_s + 7 + 10 * turn for turn in range(9)):
+                call = JobCall(at_s, "open", PROGRESS, Contents(f'{{"at": {at_s:.0f}}}'))
+                self._progress += call, call._replace(at_s=at_s + 0.002, kind="close")
+
+    def _stretch(self, pauses_s):
+        """Changes the lengths of the pauses that begin at some times."""
+        script = self.script
+        rng = random.Random(f"pauses {script.seed}")
+        factors = {began_s: rng.choices([0.05, 0.3, 1, 1, 3])[0] for began_s in pauses_s}
+
+        def moved(at_s):
+            return at_s + sum(
+                (factor - 1) * max(0, min(at_s - began_s, script.pause_s))
+                for began_s, factor in factors.items()
+            )
+
+        script.calls = [call._replace(at_s=moved(call.at_s)) for call in script.calls]
+
+    @functools.cached_property
+    def _oracle(self):
+        return StateOracle(self.script)
+
+    def killed(self, done):
+        """Returns the script, which now fails after a number of calls."""
+        script = self.script
+        times_s = (call.at_s for call in script.calls[done - 1 : done + 1])
+        script.stop, script.fails_at_s = done, random.Random(done).uniform(*times_s)
+        return script
+
+    def recorded(self, done):
+        script = self.killed(done)
+        progress = [call for call in self._progress if call.at_s < script.fails_at_s]
+        return RecordedJob(script, done, progress)
+
+    def faults(self, done):
+        """Returns what is wrong after a kill and its recovery."""
+        script, record, plain = self.script, self.recorded(done), self._oracle.states[done]
+        tree = record.tree_after(record.decision(script.fails_at_s))
+        if tree is None:
+            return [] if _resumes(script.habits.load(plain)) else [NO_RESUME]
+        tree.pop(PROGRESS, None)
+        others = [key for key in plain if key.startswith(SWEEP) and type(plain[key]) is Contents]
+        is_touched = any(tree.get(key) != plain[key] for key in others)
+        return faults_of(self._oracle.judge(tree, done)) + [OTHERS_WORK] * is_touched
+
+
+def _resumes(loads):
+    return isinstance(loads, int) and loads > 0
+
+
+def faults_of(judgement):
+    """Compares the save that loads with that of the plain directory. An error is better than a mixture."""
+    loads, plain = judgement.loads, judgement.loads_without_ckptfs
+    faults = {
+        NO_RESUME: not _resumes(loads),
+        MADE_WORSE: (_resumes(plain) and not _resumes(loads))
+        or (plain == ERROR and loads in (MIXTURE, 0)),
+        SAVE_LOST: _resumes(plain) and _resumes(loads) and loads < min(plain, judgement.saves),
+        NEVER_EXISTED: NEVER_EXISTED in judgement.faults,
+    }
+    return [fault for fault, applies in faults.items() if applies]
+
+
+def kills(kind, seeds):
+    """Yields the seed, the number of calls and the faults of each kill."""
+    for seed in seeds:
+        job = KilledJob(kind, seed)
+        first, *_, last = job.script.ends
+        for done in random.Random(seed).sample(range(first, last), KILLS):
+            yield seed, done, job.faults(done)
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("kind", choices=KINDS)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("end", type=int)
+    options, counts = parser.parse_args(), Counter()
+    for seed, done, faults in kills(options.kind, range(options.first, options.end)):
+        counts.update(["kills", *faults])
+        if faults:
+            print(f"seed {seed}, after {done} calls: {', '.join(faults)}")
+    print(dict(counts))
+
+
+if __name__ == "__main__":
+    main()
