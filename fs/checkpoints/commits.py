@@ -160,7 +160,11 @@ def _with_uncommitted(saves: list[Burst], usual: set[str], commits: list[Commit]
             [write for write in save.writes if write.began_ns > commit_ns], save.large_roles
         )
         # The clock of another node can put rank_1.pt after the commit of rank_0.pt.
-        begun = (after.kind - before.kind) & usual
+        begun = {
+            role
+            for role in (after.kind - before.kind) & usual
+            if not (before.large and is_best(role))
+        }
         written = {write.role for write in pending if write.kind is Kind.FILE}
         if not begun and (save.large or before.writes):
             others.append(save)

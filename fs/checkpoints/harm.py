@@ -2,7 +2,8 @@
 
 Invariants:
 - These checks only refuse. They never choose a save, and add no file to one.
-- They apply only if no file is lost. The directory then stays as it would be without ckptfs.
+- After a refusal, the directory is as it would be without ckptfs. A lost file then gives EIO, which is better only than
+  a mixture.
 - They read the order of the job's changes, because uneven pauses can put the border between two saves anywhere.
 """
 
@@ -12,18 +13,16 @@ import itertools
 from collections import Counter, defaultdict
 
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
+from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.last_save import Decision, Evidence
 from fs.checkpoints.names import is_result
-from fs.checkpoints.writes import SECOND_NS, Kind, Write, WriterId
+from fs.checkpoints.pointers import is_tracker
+from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId
 
 
-def harm_of(decision: Decision) -> str:
+def harm_of(decision: Decision, group_of: GroupOf) -> str:
     """Returns why the changes of a decision must not be undone, or ""."""
-    if decision.is_loss:
-        return ""
     job, undone = decision.job, set(decision.writes)
-    if change := _overtaking_change(job.saves, undone):
-        return f"its process has changed {change.key} since, and that would stay"
     changes = under_final_names({write for writer in job.writers for write in writer.writes})
     files = [
         write
@@ -31,10 +30,16 @@ def harm_of(decision: Decision) -> str:
         if write.kind in (Kind.FILE, Kind.LINK)
         and not (job.is_best(write.key) or is_result(write.key))
     ]
-    if change := _end_of_finished_save(decision, files, undone):
-        return f"{change.key} has ended a whole save before that, which would be undone too"
+    if change := _undone_ending(decision, files, undone, group_of):
+        return f"{change.key} may belong to the save before, and would be undone too"
+    if decision.is_loss:
+        return ""
     if change := _staying_opening(decision, files, undone):
         return f"{change.key} may belong to that save, and would stay"
+    if change := _overtaking_change(job.saves, undone):
+        return f"its process has changed {change.key} since, and that would stay"
+    if change := _end_of_finished_save(decision, files, undone):
+        return f"{change.key} has ended a whole save before that, which would be undone too"
     return ""
 
 
@@ -62,7 +67,6 @@ def _end_of_finished_save(
     saved = undone.union(*(save.writes for save in decision.job.saves))
     files = [file for file in files if file in saved]
     weights = [file for file in files if file.role in decision.save.large_roles]
-    # In a long save, only the first weights of each process follow the end of the save before.
     for end in _rewritten_ends(decision, files, undone):
         *earlier, previous = (
             one for one in files if one.key == end.key and one.began_ns < end.began_ns
@@ -115,16 +119,8 @@ def _staying_opening(decision: Decision, files: list[Write], undone: set[Write])
     first = next((one for one in files if one in undone and one.role in save.large_roles), None)
     if first is None:
         return None
-    alike = ([one for one in other.large if one.role == first.role] for other in decision.job.saves)
-    starts_ns = sorted(min(one.began_ns for one in weights) for weights in alike if weights)
-    starts_ns = [at_ns for at_ns in starts_ns if at_ns <= first.began_ns]
-    versions, pauses_ns, busy_ns = defaultdict(list), {}, 0
-    for file in files:
-        if file.role in save.large_roles:
-            busy_ns = max(busy_ns, file.ended_ns)
-        else:
-            versions[file.key].append(file)
-            pauses_ns[file] = file.began_ns - busy_ns
+    starts_ns = [at_ns for at_ns in _starts_ns(decision, first.role) if at_ns <= first.began_ns]
+    versions, pauses_ns = _small_files(decision, files)
     for own in versions.values():
         if len(own) < 2 or own[-1] in undone or pauses_ns[own[-1]] <= SECOND_NS:
             continue
@@ -137,3 +133,50 @@ def _staying_opening(decision: Decision, files: list[Write], undone: set[Write])
         if came_first or any(at_ns - one.ended_ns < pauses_ns[one] for one, at_ns in pairs[1:]):
             return own[-1]
     return None
+
+
+def _undone_ending(
+    decision: Decision, files: list[Write], undone: set[Write], group_of: GroupOf
+) -> Write | None:
+    """Returns a state.json that the job overwrites once after each save, if it would go back without its weights."""
+    weights = [one for one in files if one.role in decision.save.large_roles]
+    if not (staying := [one for one in weights if one not in undone]):
+        return None
+    last = staying[-1]
+    starts_ns = [at_ns for at_ns in _starts_ns(decision, last.role) if at_ns <= last.began_ns]
+    versions, pauses_ns = _small_files(decision, files)
+    for key, own in versions.items():
+        count = next((at for at, one in enumerate(own, 1) if one in undone), 0)
+        pairs = list(zip(reversed(starts_ns), reversed(own[:count]), strict=False))[::-1]
+        times_ns = [at_ns for start_ns, file in pairs for at_ns in (start_ns, file.began_ns)]
+        if not pairs or times_ns != sorted(times_ns) or (file := own[count - 1]).is_open:
+            continue
+        if (is_tracker(key) and group_of(last.key)) or key == decision.key:
+            continue  # the keeper reads the text of `latest`
+        begun = [one for one in weights if one in undone and one.began_ns < file.began_ns]
+        if count > 1 and any(one.is_open and one.writer == file.writer for one in begun):
+            return file  # a thread has set CURRENT to v4/ inside v5/
+        came_last = own[0].replaced_ns is None and count == len(starts_ns)
+        if came_last and not begun and pauses_ns[file] < DUE_NS and len(own) > 1:
+            return file  # a late job has gone from save to save without a pause
+    return None
+
+
+def _starts_ns(decision: Decision, role: str) -> list[int]:
+    """Returns when each save has begun its weights of a role."""
+    alike = ([one for one in save.large if one.role == role] for save in decision.job.saves)
+    return sorted(min(one.began_ns for one in weights) for weights in alike if weights)
+
+
+def _small_files(
+    decision: Decision, files: list[Write]
+) -> tuple[dict[str, list[Write]], dict[Write, int]]:
+    """Returns the changes of each small file, and how long after the last weights each has come."""
+    versions, pauses_ns, busy_ns = defaultdict(list), {}, 0
+    for file in files:
+        if file.role in decision.save.large_roles:
+            busy_ns = max(busy_ns, file.ended_ns)
+        else:
+            versions[file.key].append(file)
+            pauses_ns[file] = file.began_ns - busy_ns
+    return versions, pauses_ns

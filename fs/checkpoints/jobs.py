@@ -319,7 +319,7 @@ class _Trace:
                 return False
             saves[bisect.bisect(times_ns, write.began_ns)].append(write.key)
         # It has neither skipped most commits, nor mostly saved twice for one.
-        periods, regular = range(min(saves), len(times_ns)), 0
+        periods, regular = range(min(saves), max(len(times_ns), max(saves) + 1)), 0
         for keys in filter(None, map(saves.get, periods)):
             series = {group.name: group.series for group in map(self.group_of, keys) if group}
             regular += len(set(keys)) == len(keys) and len({*series.values()}) == len(series)

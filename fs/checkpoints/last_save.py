@@ -389,7 +389,10 @@ def _whole_save(case: ComparedSave) -> list[Write]:
     # epoch_3/ and its state stay with their weights, however soon step_4/ follows.
     others = (other for other in case.job.saves if other.kind.isdisjoint(save.kind))
     finished = case.checkpoints_of(one.key for other in others for one in other.large)
-    finished -= case.checkpoints_of(one.key for one in writes if one.role in save.kind)
+    passed = {one for one in case.exports if save.large[-1].role in case.known_roles}
+    finished |= case.checkpoints_of(one.key for one in passed)
+    weights = (one for one in writes if one.role in save.kind and one not in passed)
+    finished -= case.checkpoints_of(one.key for one in weights)
     writes = [
         write
         for write in writes

@@ -25,12 +25,43 @@ def with_partners(decision: Decision, group_of: GroupOf, now_ns: int) -> Decisio
     # Of workers that save in turn, each is near only to the next.
     began_ns = decision.save.began_ns
     neighbours = sorted(decision.job.neighbours, key=lambda one: abs(one.active_ns - began_ns))
+    doubtful = []
     for neighbour in neighbours if _overwritten(decision.save) else ():
         if any(write.replaced_ns is not None for write in neighbour.writes):
             saves = saves_of(neighbour.writes, group_of, neighbour.loaded)
             if pairs := _saved_together(decision, neighbour, saves):
                 decision = _with_partner(decision, neighbour, pairs, now_ns)
-    return _beside_siblings(decision, now_ns)
+            elif _saved_together(decision, neighbour, saves, may_lag=True):
+                doubtful.append((neighbour, _overwritten(saves[-1])[0]))
+    return _beside_workers(_beside_siblings(decision, now_ns), doubtful, now_ns)
+
+
+def _beside_workers(
+    decision: Decision, workers: list[tuple[Writer, Write]], now_ns: int
+) -> Decision:
+    """Keeps reward.pt from returning alone, if a worker that has just saved critic.pt in turn has died with its writer.
+
+    They may as well be two jobs. So the finished file stays too.
+    """
+    job, ended_ns = decision.job, decision.job.first_end.ended_ns
+    if not decision.writes or decision.save.is_committed is not None:
+        return decision
+    for worker, file in workers:
+        if worker.has_died and abs(worker.ended_ns - ended_ns) < PARTNER_NS:
+            return _kept_with(decision, file)
+    if now_ns < ended_ns + SECOND_NS:
+        # The news of one kill arrives process by process.
+        running = (worker for worker, _ in workers if not worker.ended_ns)
+        return decision._replace(job=job._replace(awaited=[*job.awaited, *running]))
+    return decision
+
+
+def _kept_with(decision: Decision, other: Write) -> Decision:
+    reason = (
+        f"{decision.reason}, but another process has written {other.key}; "
+        f"if both are one save, `ckptfs rollback` of {decision.key or other.key} takes them back"
+    )
+    return decision._replace(writes=(), reason=reason, is_doubt=True)
 
 
 def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
@@ -53,11 +84,7 @@ def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
     for file in files:
         is_new = file.ended_ns > (torn.began_ns + (torn.replaced_ns or 0)) // 2
         if is_new and _was_beside(torn, file, file.replaced_ns or 0):
-            reason = (
-                f"{decision.reason}, but another process has written {file.key}; "
-                f"if both are one save, `ckptfs rollback` of {torn.key} takes them back"
-            )
-            return decision._replace(writes=(), reason=reason, is_doubt=True)
+            return _kept_with(decision, file)
     may_follow = any(_was_beside(torn, file, file.ended_ns) for file in files)
     if may_follow and now_ns < child.ended_ns + PARTNER_NS:
         # The script may go on to optim.pt.
@@ -79,7 +106,9 @@ def _overwritten(save: Burst) -> list[Write]:
     return [file for file in save.large if file.replaced_ns is not None]
 
 
-def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> dict[Burst, Burst]:
+def _saved_together(
+    decision: Decision, other: Writer, saves: list[Burst], *, may_lag: bool = False
+) -> dict[Burst, Burst]:
     """Returns the save of a partner for each save of the job; none if the process is no partner."""
     job, save = decision.job, decision.save
     if not saves or not (theirs := _overwritten(saves[-1])):
@@ -97,7 +126,8 @@ def _saved_together(decision: Decision, other: Writer, saves: list[Burst]) -> di
         # lr_1/last.pt and lr_2/last.pt are two runs, and so are seed_1.pt and seed_2.pt.
         return {}
     has_optimizer = [any("optim" in role for role in one.kind) for one in (save, saves[-1])]
-    if save.kind & saves[-1].kind or sum(has_optimizer) == 1 or _are_parts([*theirs, *save.large]):
+    may_lag = may_lag or sum(has_optimizer) == 1 or _are_parts([*theirs, *save.large])
+    if may_lag or save.kind & saves[-1].kind:
         # model_1.pt or optim.pt may follow model_0.pt late. vit.pt after cnn.pt is another job.
         since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
         margin_ns = max(margin_ns, int(LAG_SHARE * (save.began_ns - since_ns)))

@@ -12,7 +12,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from fs.checkpoints.completeness import role_of
-from fs.checkpoints.names import without_ranks
+from fs.checkpoints.names import is_best, is_result, without_ranks
 from fs.checkpoints.saves import BREAK_RATIO
 
 MIN_PAUSE_S = 1.0
@@ -50,6 +50,7 @@ class Rhythm:
         self.saves = 0  # including a running one
         self._settle_s = settle_s
         self._beats: deque[_Beat] = deque(maxlen=3)
+        self._first_role = ""  # of the first weights of the run
         self._small_s: dict[str, float] = {}  # by role: its last change since the last weights
         self._opening_s: dict[str, float] = {}  # the first one that was no tail
 
@@ -80,6 +81,7 @@ class Rhythm:
 
     def note_weights(self, key: str, checkpoint: str, now_s: float) -> None:
         """Notes a closed file of weights. *checkpoint*: its name, or ""."""
+        self._first_role = self._first_role or role_of(key)
         if not self._beats or self._begins_save(key, checkpoint, now_s):
             early = self._take_early(key, checkpoint, now_s)
             self._begin(early[0][2] if early else now_s)
@@ -111,6 +113,8 @@ class Rhythm:
         if beat is None or beat.gap_s < max(MIN_PAUSE_S, BREAK_RATIO * (now_s - beat.last_s)):
             return []
         if any(one == key or other not in ("", checkpoint) for one, other, _ in beat.after_gap):
+            return []
+        if self._is_stall(beat.after_gap[0][0], beat.gap_s):
             return []
         beat.count -= len(beat.after_gap)
         beat.last_s, beat.gap_s = beat.after_gap[0][2] - beat.gap_s, beat.earlier_gap_s
@@ -145,9 +149,23 @@ class Rhythm:
             return True
         if gap_s < MIN_PAUSE_S or any(one == checkpoint != "" for _, one in beat.names.values()):
             return False
+        if self._is_stall(key, gap_s):
+            return False
         if name != own and gap_s > 2 * beat.gap_s:
             return True  # snap2/ follows snap1/
         return gap_s > min(self._settle_s, beat.pause_s / 2 if self.saves > 1 else math.inf)
+
+    def _is_stall(self, key: str, gap_s: float) -> bool:
+        """Returns whether a gap lies between two fixed names of the save before, as on a busy machine."""
+        if self.saves < 2 or gap_s > self._settle_s:
+            return False
+        before, beat = self._beats[-2], self._beats[-1]
+        if any(next(iter(one.names)) != self._first_role for one in (before, beat)):
+            return False
+        if before.count < len(before.keys) or not {key, *beat.keys} <= before.keys.keys():
+            return False
+        # Two slots are always far apart.
+        return gap_s < MAX_TAIL_S or gap_s > 2 * before.gap_s
 
     def _patience_s(self) -> float:
         """Returns a pause that is longer than the gaps inside a save."""
@@ -175,5 +193,9 @@ class Rhythm:
             times_s.append(beat.last_s + (self._settle_s if is_usual else self._patience_s()))
         for role in earlier[-1].tails_s.keys() - beat.tails_s.keys() if earlier else ():
             if role in earlier[0].tails_s:
-                times_s.append(beat.last_s + 2 * earlier[-1].tails_s[role] + MIN_TAIL_S)
+                # New weights beside the old state.json would load without an error.
+                may_mix = not ("#" in role or is_best(role) or is_result(role))
+                may_mix = may_mix and not beat.keys.keys().isdisjoint(earlier[-1].keys)
+                late_s = MAX_TAIL_S if may_mix else MIN_TAIL_S
+                times_s.append(beat.last_s + 2 * earlier[-1].tails_s[role] + late_s)
         return max(times_s, default=-math.inf)

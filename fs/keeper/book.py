@@ -95,6 +95,7 @@ class KeptSeries:
     changed_ns: int = 0
     stored_pause_ns: int = 0  # from its manifest; the store may have skipped saves since
     begun_ns: int = 0  # see fs.keeper.begun_saves
+    companion_keys: tuple[str, ...] = ()  # from its manifest (fs.keeper.companions)
     finished_ns: int = 0  # the end of a save that the record of writers shows to be complete
     recovered_s: float = -math.inf  # the end of its last recovery; infinite while one runs
     grace_until_s: float = -math.inf  # until then, a recovery waits for the end of a running save

@@ -11,10 +11,16 @@ Invariant: a checkpoint loses its companions when its job has saved twice withou
 
 from __future__ import annotations
 
+import itertools
+
 from fs.checkpoints.bursts import Burst, saves_of
+from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.habit import small_names
-from fs.checkpoints.names import is_best, is_staged
+from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.names import is_best, is_result, is_staged
+from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
+from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
@@ -112,6 +118,31 @@ class Companions:
                 while (above := directory_of(above)) and (directory := self._names.find(above)):
                     files[above] = replace(directory, mtime_ns=0)
         return files
+
+
+def fixed_companions(book: SeriesBook, record: SeriesRecord) -> tuple[str, ...]:
+    """Returns the fixed names that a job may load with a numbered checkpoint, for its manifest."""
+    files = () if record.is_fixed else itertools.chain(*record.companions.values())
+    keys = {file.key for file in files if file.is_data or is_named_like_state(file.key)}
+    fixed = (key for key in keys if not (book.group_of(key) or is_result(key) or is_tracker(key)))
+    return tuple(sorted(fixed)[:RECENT_WRITES])
+
+
+async def companion_ahead(series: KeptSeries, names: Names) -> UndoRefusal | None:
+    """Warns a new mount of a state.pt that is newer than step_3/. Without half of step_4/, both would load."""
+    whole = series.history.since_complete()[:1]
+    if not (whole and series.companion_keys):
+        return None
+    until_ns = whole[0].last_ns + max(DUE_NS, series.history.habit.length_ns)
+    for directory in sorted(set(map(directory_of, series.companion_keys))):
+        entries = [
+            one for one in await names.entries(directory) if one.key in series.companion_keys
+        ]
+        for file in await names.complete(entries):
+            if file.mtime_ns > max(until_ns, series.record.accepted_ns):
+                reason = f"{file.key} is newer than {whole[0].label}; check it before you resume"
+                return UndoRefusal(reason, key=file.key)
+    return None
 
 
 def unproven_files(record: SeriesRecord) -> list[SavedFile]:

@@ -280,6 +280,8 @@ class Journal:
     def _may_be_of_save(self, process: _Process, write: Write) -> bool:
         parent = self._parent_of(process)
         is_helper = parent is not None and parent.is_shared and len(process.writes) < MIN_WRITES
+        if write.kind is Kind.MOVE and write.key.endswith("/"):
+            return True  # fs.upload.moves repeats it in the store
         return bool(
             _is_about_weights(write) or process.writer.loaded or is_helper or recognise(write.key)
         )

@@ -42,6 +42,7 @@ from fs.errors import CkptfsError
 from fs.keeper.batches import BATCH_FILES, keep_if
 from fs.keeper.begun_saves import doubt_about_beginning, files_without_weights
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook, directory_of
+from fs.keeper.companions import companion_ahead
 from fs.keeper.deaths import unknown_homes
 from fs.keeper.resetting import start_again
 from fs.keeper.review import Reviewer
@@ -289,6 +290,8 @@ class Recoverer:
         plan = plan_recovery(history, own, series.trackers, damage)
         if is_new_mount:
             plan = self._unless_overtaken(series, plan)
+            if not is_abandoned:
+                plan = await companion_ahead(series, self._names) or plan
         if isinstance(plan, UndoRefusal) and plan.is_harmless and is_new_mount:
             return doubt_about_beginning(series) or plan
         if isinstance(plan, UndoRefusal) or not lost:

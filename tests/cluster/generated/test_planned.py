@@ -1,12 +1,10 @@
 """Wherever a generated job is killed, a recovery returns it to a state that it has had, with a whole save."""
 
-import random
+from collections import Counter
 
 import pytest
 
-from tests.cluster.generated.oracle import StateOracle
-from tests.cluster.generated.planned import RecordedJob
-from tests.cluster.generated.script import JobScript
+from tests.cluster.generated.kills import KINDS, NO_RESUME, KilledJob, faults_of, kills
 from tests.cluster.generated.simulated import simulate
 from tests.support.tiers import by_tier
 
@@ -27,47 +25,61 @@ RARE_KILLS = {
 }
 FAULTS = {
     "a first deletion does not prove that a save has begun": (1807, 22),
-    "a new base takes the delta before it along": (1074, 26),
 }
 UNKNOWN_NAMES = "only the state, and a temporary file", "a deleted first save with a pause"
 
 
-def script_of(seed, done=None):
-    script = JobScript(seed, has_commit=seed % 2 == 1, samplers=0, waits_after=0, persist="always")
-    return script if done is None else killed(script, done)
+# Each of these was worse after its recovery than without ckptfs.
+HARMED = {
+    "a new base after a delta": ("even", 1074, 26),
+    "a torn best model after a whole save": ("uneven", 1150, 37),
+    "the state of the other slot": ("uneven", 1006, 75),
+    "an early state": ("uneven", 5110, 47),
+    "an early state with a commit": ("uneven", 5047, 58),
+    "two slots in one save": ("uneven", 1046, 35),
+    "a delta without a base": ("uneven", 1102, 44),
+    "an epoch without a step": ("two-kinds", 1022, 90),
+    "a step soon after an epoch": ("two-kinds", 1137, 26),
+    "an epoch inside a save": ("two-kinds", 1148, 35),
+    "a rotated epoch": ("two-kinds", 1015, 80),
+    "a commit above other jobs": ("sweep", 1051, 90),
+    "a commit of fixed names above other jobs": ("sweep", 1063, 41),
+}
+# The faults of 100 jobs of each kind. These counts may only fall.
+MOST_FAULTS = {kind: {} for kind in KINDS}
 
 
-def killed(script, done):
-    times_s = (call.at_s for call in script.calls[done - 1 : done + 1])
-    script.stop, script.fails_at_s = done, random.Random(done).uniform(*times_s)
-    return script
+def script_of(seed, done):
+    return KilledJob("even", seed).killed(done)
 
 
-def check(script, oracle, further=0):
-    """*further*: the whole saves that may be undone too, as with a torn best.pt."""
-    job, kill = RecordedJob(script, script.stop), (script.seed, script.stop)
-    tree = job.tree_after(job.decision(script.fails_at_s))
-    if tree is not None:
-        found = oracle.judge(tree, script.stop)
-        assert not found.faults and isinstance(found.loads, int), (kill, found)
-        assert found.saves - found.loads <= further, (kill, found)
-    elif script.habits.has_commit:
-        assert isinstance(script.habits.load(oracle.states[script.stop]), int), kill
-
-
-def test_a_recovery_returns_to_a_whole_save():
-    for seed in range(by_tier(20, 300)):
-        oracle = StateOracle(script := script_of(seed))
-        for done in random.Random(seed).sample(range(script.ends[0], script.ends[-1]), 6):
-            check(killed(script, done), oracle, further=1)
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_recovery_is_worse_than_none(kind):
+    found = [kill for kill in kills(kind, range(by_tier(6, 100))) if kill[-1]]
+    counts = Counter(fault for *_, faults in found for fault in faults)
+    assert counts <= Counter(MOST_FAULTS[kind]), found
 
 
 @pytest.mark.parametrize("name", RARE_KILLS | FAULTS)
 def test_a_rare_kill_is_planned_for(request, name):
     if name in FAULTS:
         request.applymarker(pytest.mark.xfail(reason=name, strict=True, raises=AssertionError))
-    script = script_of(*(RARE_KILLS | FAULTS)[name])
-    check(script, StateOracle(script))
+    seed, done = (RARE_KILLS | FAULTS)[name]
+    assert not KilledJob("even", seed).faults(done)
+
+
+@pytest.mark.parametrize("name", HARMED)
+def test_an_irregular_job_keeps_its_finished_save(name):
+    kind, seed, done = HARMED[name]
+    assert not KilledJob(kind, seed).faults(done)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", HARMED)
+def test_the_keeper_leaves_an_irregular_job_its_save(name):
+    kind, seed, done = HARMED[name]
+    found = simulate(KilledJob(kind, seed).killed(done), "job", is_one_unit=True)["mount"]
+    assert set(faults_of(found)) <= {NO_RESUME}, found
 
 
 @pytest.mark.long
