@@ -134,6 +134,39 @@ def under_final_names(writes: Iterable[Write]) -> list[Write]:
     ]
 
 
+def outlasts_saves(write: Write, writes: Sequence[Write], group_of: GroupOf) -> bool:
+    """Returns whether a file has stayed open while its process began two saves, or one long after it: traj_0.xtc."""
+    if write.kind is not Kind.FILE or group_of(write.key):
+        return False
+    until_ns = math.inf if write.is_open else write.ended_ns
+    if until_ns - write.began_ns < SECOND_NS:
+        return False
+    firsts: dict[tuple[WriterId, str], Write] = {}
+    for other in writes:
+        if not (write.began_ns < other.began_ns < until_ns and other.is_data):
+            continue
+        if other.role == write.role:
+            if firsts:
+                return False  # the next save has such a file too, so a descriptor has leaked
+            continue
+        first = firsts.setdefault((other.writer, other.role), other)
+        if first is not other and not first.is_open:
+            old, new = group_of(first.key), group_of(other.key)
+            has_paused = other.began_ns - first.ended_ns > SECOND_NS
+            if first.key == other.key or (old.name != new.name if old and new else has_paused):
+                # The next save may be about to write it again.
+                return not any(
+                    one.role == write.role
+                    and 0 <= one.began_ns - other.began_ns < SECOND_NS
+                    and one.began_ns < until_ns
+                    for one in writes
+                )
+    if not (write.is_open and firsts):
+        return False
+    is_early = min(one.began_ns for one in firsts.values()) - write.began_ns > MIN_TURN_NS
+    return is_early and all(one.is_open for one in writes if one.role == write.role)
+
+
 def _shape_of(key: str) -> tuple[str, str, int]:
     """Returns what the random names of mkstemp have in common: step_4/tmpk2x_qz7w and step_5/tmpw9rjj0ly."""
     directory, name = posixpath.split(key)
@@ -178,6 +211,15 @@ class _Divider:
         self._staged_ns = staged_ns
         self._groups = {write.key: group_of(write.key) for write in writes}
         self._loaded_roles = loaded_roles
+        # Ranks take turns, so only the saves of its own process show that a file is an output.
+        by_writer = defaultdict(list)
+        for write in writes:
+            by_writer[write.writer].append(write)
+        writes = [
+            one
+            for one in writes
+            if not outlasts_saves(one, by_writer[one.writer], self._groups.get)
+        ]
         self._large_roles = self._find_large_roles(writes)
         self._writes = self._without_bystanders(writes)
         self._pauses_ns: dict[Write, int] = {}  # before each write

@@ -311,19 +311,26 @@ class _Trace:
             return True
         own = (one for one in commits if one.writer == commits[0].writer)
         times_ns = sorted(one.began_ns for one in own if one.kind is not Kind.DELETE)
-        saves = defaultdict(list)
+        saves: defaultdict[int, list[str]] = defaultdict(list)
+        early = 0  # numbered saves that follow a commit, and do not lead to one
         for write in self.weights:
             at = bisect.bisect(times_ns, write.began_ns - SECOND_NS)  # the clocks of nodes differ
             ended_ns = self.until_ns if write.is_open else write.ended_ns
             if at < len(times_ns) and ended_ns > times_ns[at] + SECOND_NS:
                 return False
-            saves[bisect.bisect(times_ns, write.began_ns)].append(write.key)
+            at = bisect.bisect(times_ns, write.began_ns)
+            if at and at not in saves and self.group_of(write.key):
+                next_ns = times_ns[at] if at < len(times_ns) else ended_ns
+                early += next_ns - write.began_ns > max(
+                    HELPER_NS, 3 * (write.began_ns - times_ns[at - 1])
+                )
+            saves[at].append(write.key)
         # It has neither skipped most commits, nor mostly saved twice for one.
         periods, regular = range(min(saves), max(len(times_ns), max(saves) + 1)), 0
         for keys in filter(None, map(saves.get, periods)):
             series = {group.name: group.series for group in map(self.group_of, keys) if group}
             regular += len(set(keys)) == len(keys) and len({*series.values()}) == len(series)
-        return 3 * regular >= 2 * len(periods)
+        return 3 * (regular - early) >= 2 * len(periods)
 
     @functools.cached_property
     def own_commits(self) -> set[str]:

@@ -74,7 +74,10 @@ class Rhythm:
         self._small_s[role] = now_s
         if self._beats:
             beat = self._beats[-1]
-            if now_s - beat.last_s <= min(MAX_TAIL_S, max(MIN_TAIL_S, beat.pause_s / 2)):
+            # The usual state.json after the weights stays a tail, also after a stall.
+            is_due = self.saves > 1 and role in self._beats[-2].tails_s and role not in beat.tails_s
+            longest_s = MAX_TAIL_S if is_due else max(MIN_TAIL_S, beat.pause_s / 2)
+            if now_s - beat.last_s <= min(MAX_TAIL_S, longest_s):
                 beat.tails_s.setdefault(role, now_s - beat.last_s)
             else:
                 self._opening_s.setdefault(role, now_s)

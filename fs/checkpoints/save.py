@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from fs.checkpoints.completeness import has_final_marker, role_of
 from fs.checkpoints.frameworks import FINAL_MARKERS
-from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave
+from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave, replace
 
 # the mark of an open file can be this much earlier or later than its versions
 SAME_WRITE_NS = 10**9
@@ -22,6 +22,7 @@ class SaveListing:
     *temporary*: the files below these that have a temporary name, and are not among *files*. *evaluations*: the keys
     that readers of the checkpoint have written. *replaced_ns*: the mtime of the version before each fixed name.
     *left_out*: the keys that are not among *files* because they are open, and that hold up no save.
+    *outputs*: the keys that belong to no save (fs.keeper.outputs).
     """
 
     numbers: tuple[int, ...] = ()
@@ -32,6 +33,7 @@ class SaveListing:
     pointers: list[SavedFile] = field(default_factory=list)
     writing: list[OpenWriter] = field(default_factory=list)
     left_out: set[str] = field(default_factory=set)
+    outputs: set[str] = field(default_factory=set)
     evaluations: set[str] = field(default_factory=set)
     replaced_ns: dict[str, int] = field(default_factory=dict)
 
@@ -105,6 +107,21 @@ class Save:
         if not self.began_ns or length_ns < -SAME_WRITE_NS:
             return None
         return max(0, length_ns)  # the start of a short save can be noticed after its end
+
+    def forget(self, keys: set[str]) -> None:
+        """Removes fixed names that have turned out to be no part of it."""
+        self.written = {key: file for key, file in self.written.items() if key not in keys}
+        self.names = Counter(
+            {name: count for name, count in self.names.items() if name not in keys}
+        )
+        self.habit = replace(
+            self.habit, names=tuple(one for one in self.habit.names if one not in keys)
+        )
+        if self.checkpoint is not None:
+            files = tuple(file for file in self.checkpoint.files if file.key not in keys)
+            self.checkpoint = (
+                replace(self.checkpoint, files=files, habit=self.habit) if self.written else None
+            )
 
     def data(self) -> list[SavedFile]:
         return [file for file in self.written.values() if file.is_data]

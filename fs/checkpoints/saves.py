@@ -153,6 +153,9 @@ class SaveHistory:
 
     def _observe_one(self, label: str, listing: SaveListing, now_ns: int) -> None:
         save = self.current.get(label) or self._begin(label, now_ns)
+        if outputs := listing.outputs - save.listing.outputs:
+            self._forget_outputs(outputs)
+            save = self.current[label]
         for writer in listing.writing:
             self._opened_ns.setdefault(writer.key, writer.since_ns)
             early = save.written.get(writer.key)
@@ -195,6 +198,17 @@ class SaveHistory:
             )
             if not is_of_another:
                 save.pointers[pointer.key] = pointer
+
+    def _forget_outputs(self, keys: set[str]) -> None:
+        """Removes files from all saves. An output is known only after its first versions."""
+        listing = self.current[""].listing
+        for save in self.saves:
+            save.forget(keys)
+            save.shape = self._shape(save)
+            save.is_complete &= bool(save.written)
+        self.saves = [save for save in self.saves if save.written] or self.saves[-1:]
+        self.current[""] = self.saves[-1]
+        self.current[""].listing = listing
 
     def _add(self, save: Save, file: SavedFile, age_ns: int, now_ns: int) -> Save:
         """Adds a written file to its save, and returns that. *age_ns*: since its previous version appeared."""

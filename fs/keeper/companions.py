@@ -125,7 +125,7 @@ def fixed_companions(book: SeriesBook, record: SeriesRecord) -> tuple[str, ...]:
     files = () if record.is_fixed else itertools.chain(*record.companions.values())
     keys = {file.key for file in files if file.is_data or is_named_like_state(file.key)}
     fixed = (key for key in keys if not (book.group_of(key) or is_result(key) or is_tracker(key)))
-    return tuple(sorted(fixed)[:RECENT_WRITES])
+    return tuple(sorted(key for key in fixed if not key.endswith("/"))[:RECENT_WRITES])
 
 
 async def companion_ahead(series: KeptSeries, names: Names) -> UndoRefusal | None:

@@ -41,6 +41,7 @@ from fs.keeper.batches import in_batches, is_true_of_all
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.listing import is_pointer
 from fs.keeper.new_mount import plan_together
+from fs.keeper.outputs import is_output
 from fs.keeper.parts import grouped, parts_of
 from fs.keeper.preview import Previewer
 from fs.keeper.recovering import MAX_LISTED, Recoverer
@@ -152,6 +153,7 @@ class Keeper:
             return
         self.advice.note(file)
         is_overwritten = self._reviewer.habits.learn_from_file(file)
+        is_overwritten = is_overwritten and not is_output(self.book, self.names, file)
         if (own := self.book.series_of(file.key, is_evidence=is_overwritten)) is not None:
             own.wake(has_changed=True)
 

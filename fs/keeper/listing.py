@@ -22,6 +22,7 @@ from fs.checkpoints.save import SaveListing
 from fs.checkpoints.writes import Kind, role_in_job
 from fs.keeper.batches import keep_if
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.outputs import is_output
 from fs.keeper.site import Names, Site, StoreSide
 from fs.storage.base import StoreError
 from fs.threads import for_each, in_slices, run_in_thread
@@ -69,6 +70,13 @@ class SeriesReader:
         for label, listing in listings.items():
             listing.directories += above
             await self._descend(series, listing)
+            if not label:
+                outputs = await keep_if(
+                    partial(is_output, self._book, self._names), listing.entries
+                )
+                listing.outputs = {file.key for file in outputs}
+                for key in listing.outputs:
+                    listing.files.pop(key, None)
             listing.evaluations = self._evaluations(listing) if label else set()
             listing.pointers = [
                 each
@@ -140,6 +148,8 @@ class SeriesReader:
         for writer in self._site.writers():
             place = self._book.locate(writer.key)
             if place is None or place.series != series.record.name:
+                continue
+            if place.label in listings and writer.key in listings[place.label].outputs:
                 continue
             if (
                 place.group is not None

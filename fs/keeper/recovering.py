@@ -44,6 +44,7 @@ from fs.keeper.begun_saves import doubt_about_beginning, files_without_weights
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook, directory_of
 from fs.keeper.companions import companion_ahead
 from fs.keeper.deaths import unknown_homes
+from fs.keeper.outputs import sparing_outputs
 from fs.keeper.resetting import start_again
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
@@ -235,6 +236,8 @@ class Recoverer:
             plan = await self._reviewer.last_saves.plan(
                 series, decision, kept_of, self._reviewer.has_copy
             )
+            if isinstance(plan, Restoration):
+                plan = await sparing_outputs(self._book, self._names, series, plan)
             if isinstance(plan := self._if_allowed(plan), Restoration):
                 return self._with_lost_saves(series, plan)
             refusal = plan

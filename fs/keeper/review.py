@@ -262,14 +262,19 @@ class Reviewer:
         return all(map(self.has_copy, checkpoint.files))
 
     def available(self, checkpoint: WholeSave) -> WholeSave:
-        """Returns fixed names without the lost files that are no part of the save, such as a status file."""
+        """Returns fixed names without outputs, and without lost files that are no part of the save."""
         if checkpoint.label:
             return checkpoint
         carried = set(checkpoint.carried)
         files = (
             each for each in checkpoint.files if each.key not in carried or self.has_copy(each)
         )
-        return replace(checkpoint, files=tuple(files))
+        place = self._book.locate(checkpoint.files[0].key) if checkpoint.files else None
+        series = self._book.series.get(place.series) if place else None
+        save = series.history.current.get("") if series else None
+        present = tuple(files)
+        own = tuple(each for each in present if not save or each.key not in save.listing.outputs)
+        return replace(checkpoint, files=own or present)
 
     async def _choose_targets(self, series: KeptSeries) -> None:
         history, store, record = series.history, self._store, series.record

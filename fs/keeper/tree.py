@@ -22,6 +22,7 @@ from fs.errors import FsError
 from fs.keeper.book import directory_of
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys, paths_above
+from fs.metadata.usage import Usage, usage_of
 from fs.posix.locked_files import overwrite
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part, name_of_part
@@ -74,6 +75,9 @@ class FileTree:
         if attr is None or not attr.nlink or stat.S_IFMT(attr.mode) not in _KINDS:
             return []
         return [self._describe(key, attr) for key in self._paths.keys(attr.ino)]
+
+    def usage_of(self, file: SavedFile) -> Usage:
+        return usage_of(self._index, self._node_ids.node(file.ino))
 
     def known_below(self, ino: InodeNumber) -> list[InodeNumber]:
         rows = self._index.db.execute("SELECT ino FROM dentry WHERE parent=?", (ino,))

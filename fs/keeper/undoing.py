@@ -21,6 +21,7 @@ from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.commit_files import CommitFiles
 from fs.keeper.companions import unproven_files
 from fs.keeper.listing import READS_AT_ONCE, SeriesReader
+from fs.keeper.outputs import is_output
 from fs.keeper.site import Names, Site
 from fs.threads import for_each, in_slices, run_in_thread
 
@@ -283,10 +284,11 @@ class LastSaves:
         now = {key: file for key, file in found.items() if file and file.key == key}
         files = {*now.values(), *(file for files in below.values() for file in files)}
         await self._site.look_up([file for file in files if file.has_bytes])
-        lost, last_writes = set(), {}
+        lost, last_writes, outputs = set(), {}, []
         async for file in in_slices(list(files)):
             last_writes[file] = book.writers.last_write(file.ino)
             lost |= {file} if self._is_lost(file) else set()
+            outputs += [file.key] if is_output(book, self._names, file) else []
         scene = Scene(
             now,
             below,
@@ -297,6 +299,7 @@ class LastSaves:
             last_writes.get,
             book.grouping_for_threads(),
             unproven if all(map(has_copy, unproven)) else [],
+            outputs,
         )
         if len(files) + len(keys) > THREAD_FILES:
             return await run_in_thread(plan_undo, decision, scene)

@@ -74,11 +74,16 @@ STORIES = {
         "step_#.pt latest=step_#.pt epoch_#.pt latest=epoch_#.pt"
     )
     + " | latest=step_4.pt step_4.pt... !kill",
+    "a torn best model after a whole save": f"{saves('last.pt best.pt')} last.pt | best.pt... !kill",
+    "a step soon after an epoch": f"{saves('step_#.pt optim.pt', (1, 2), 12)}"
+    " epoch_1.pt optim.pt 2.5s | step_3.pt... !kill",
+    "a late job without pauses": f"{PAIR} 0.8s state.json 0.1s {PAIR} 0.4s state.json 1s | !kill",
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
 # Nothing is undone in these, as without ckptfs.
 LIMITS = (
+    "a step soon after an epoch",
     "an unknown pointer inside the next save",
     "a best model inside a second save",
     "in turn, other names",
@@ -98,7 +103,8 @@ def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
         nodes = [await cluster.add() for _ in range(1 if options else 2)]
         job = Story(cluster, *nodes)
         if name not in LIMITS:
-            return await job.check(STORIES[name])
+            await job.check(STORIES[name])
+            return
         await job.play(f"{STORIES[name]} 20s")
         notes = nodes[0].parts.keeping.notes
         assert notes.refusals and not notes.recoveries

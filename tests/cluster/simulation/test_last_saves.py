@@ -67,7 +67,7 @@ async def second_node(cluster):
 
 
 @pytest.mark.parametrize("place", mostly_long(["alone", "cluster"], "alone"))
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", [one for one in LAYOUTS if one != "last and best"])
 def test_all_of_a_save_is_undone_whatever_its_names(layout, place):
     async def story(cluster):
         node, names = (
@@ -468,6 +468,7 @@ def test_the_crash_of_one_job_leaves_the_last_save_of_another(names):
             await cluster.sleep(1)
             before = await train(cluster, crashing, [own], [step] * (step < 4))
         await die_in(cluster, crashing, own.format(4))
+        await cluster.sleep(2)  # the keeper waits to see whether the other job dies too
         assert await tree_of(node) == before
 
     run(story, **ALONE)

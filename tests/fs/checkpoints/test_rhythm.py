@@ -42,3 +42,21 @@ def test_cuts_lie_between_saves(first):
             assert until_s <= now_s + SETTLE_S, seed
             if save >= 3:
                 assert until_s > later[1] if later[0] == save else until_s <= now_s, (seed, key)
+
+
+@pytest.mark.parametrize("stall_s", [1.0, 4.5])
+@pytest.mark.parametrize("late", ["optim.pt", "state.json"])
+def test_a_stall_between_fixed_names_is_no_pause(late, stall_s):
+    rhythm, now_s = Rhythm(0, SETTLE_S), 0.0
+    for save, pause_s in enumerate([8, 8, 8, 0.2, 8, 8], 1):
+        now_s += pause_s
+        for key in ("model.pt", "optim.pt", "state.json"):
+            now_s += stall_s if (save, key) == (3, late) else 0.01
+            if save > 2 and key != "model.pt":
+                assert rhythm.unfinished_until_s() > now_s, (save, key)
+            if key.endswith(".pt"):
+                rhythm.note_weights(key, "", now_s)
+            else:
+                rhythm.note_small(key, now_s)
+        assert rhythm.saves == save
+    assert rhythm.unfinished_until_s() <= now_s

@@ -1,0 +1,97 @@
+"""Keeps the outputs of a job out of its saves: a trajectory, a table of results, an array or a database.
+
+Invariants:
+- The way a file was written decides (fs.metadata.usage, and the record of writers).
+- An output is in no series of fixed names, so it delays no save. No recovery replaces it, or sets it aside.
+- Files in a numbered checkpoint belong to that, however they were written.
+"""
+
+from __future__ import annotations
+
+from fs.checkpoints.bursts import outlasts_saves
+from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.names import has_weights_suffix, is_staged, without_ranks
+from fs.checkpoints.records import Restoration, SavedFile, replace
+from fs.checkpoints.undo import UndoRefusal
+from fs.checkpoints.writes import SECOND_NS, Kind
+from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.site import Names
+from fs.metadata.usage import Usage
+from fs.threads import in_slices
+
+
+def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
+    """Returns whether a file stays open across saves, or its job goes on with it without emptying it."""
+    key = file.key
+    if key.endswith("/") or book.group_of(key):
+        return False
+    write = book.writers.last_write(file.ino)
+    if write is not None and (write.has_made(file) or (write.is_open and not file.version)):
+        if not write.is_open and write.ended_ns - write.began_ns < SECOND_NS:
+            return False
+        writer = book.writers.get(write.writer)
+        if writer is not None and outlasts_saves(write, writer.writes, book.group_of):
+            return True
+        # A slow save can look like an output too, but it replaces its predecessor.
+        is_new = write.is_open and write.replaced_ns is None and not _may_be_loaded(key)
+        return is_new and Usage.OUTPUT in names.usage_of(file)
+    usage = names.usage_of(file)
+    if Usage.CONTINUED not in usage:
+        return write is None and Usage.OUTPUT in usage
+    if write is not None and (write.replaced_ns is not None or write.key != key):
+        # Each save empties weights.h5, and then adds to it in several opens.
+        writer = book.writers.get(write.writer)
+        lasting = replace(write, ended_ns=file.mtime_ns, is_open=False)
+        return writer is not None and outlasts_saves(lasting, writer.writes, book.group_of)
+    if write is not None and file.mtime_ns - write.ended_ns < SECOND_NS:
+        return False
+    # Ranks may overwrite their weights in place, and then go back together.
+    return usage != Usage.CONTINUED or not _may_be_loaded(key)
+
+
+def _may_be_loaded(key: str) -> bool:
+    return has_weights_suffix(key) and (is_named_like_state(key) or without_ranks(key) != key)
+
+
+async def sparing_outputs(
+    book: SeriesBook, names: Names, series: KeptSeries, plan: Restoration
+) -> Restoration | UndoRefusal:
+    """Takes the outputs out of a plan. Refuses it if a change that stays may rely on synced bytes that it undoes."""
+    outputs, synced = set(), []
+    keys = dict.fromkeys(file.key for file in (*plan.aside, *dict(plan.restored)))
+    async for key in in_slices(keys):
+        if key.endswith("/") or book.group_of(key) or (now := names.find(key)) is None:
+            continue
+        if is_output(book, names, now):
+            outputs.add(key)
+        elif Usage.SYNCED in names.usage_of(now) and not book.writers.was_closed_by_death(now):
+            synced.append(now)
+    if synced and not plan.is_only_lost:
+        first = min(synced, key=lambda file: file.mtime_ns)
+        directories = tuple(key for key in keys if key.endswith("/"))
+        for key in _changed_since(book, names, series, first):
+            if key in outputs or not (key in keys or key.startswith(directories)):
+                return UndoRefusal(f"{first.key} was synced before {key} changed, which would stay")
+    restored = tuple(one for one in plan.restored if one[0].key not in outputs)
+    aside = tuple(entry for entry in plan.aside if entry.key not in outputs)
+    if not (restored or aside):
+        return UndoRefusal("that file is an output, and no part of a save", is_harmless=True)
+    return replace(plan, restored=restored, aside=aside)
+
+
+def _changed_since(
+    book: SeriesBook, names: Names, series: KeptSeries, synced: SavedFile
+) -> list[str]:
+    """Returns the files that the writer of a file has finished after it, and the later synced outputs beside it."""
+    keys = {
+        write.key
+        for author in book.writers.authors([synced])
+        for write in author.writes
+        if write.kind is not Kind.DELETE and not write.is_open and not is_staged(write.key)
+    }
+    for save in series.history.current.values():
+        outputs = filter(None, map(names.find, save.listing.outputs))
+        keys.update(file.key for file in outputs if Usage.SYNCED in names.usage_of(file))
+    files = filter(None, map(names.find, sorted(keys)))
+    later = (one for one in files if one.mtime_ns > synced.mtime_ns and not one.key.endswith("/"))
+    return [file.key for file in later]

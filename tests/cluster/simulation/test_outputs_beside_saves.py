@@ -1,0 +1,77 @@
+"""A recovery undoes a torn save, and leaves the outputs beside it as they are, whatever their names."""
+
+import itertools
+import os
+
+import pytest
+
+from tests.cluster.simulation.ledger import tree_of
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_last_saves import ALONE, second_node
+from tests.support.tiers import mostly_long
+from tests.support.virtual.cluster import run
+
+pytestmark = pytest.mark.slow
+SAVES = {"fixed": "model.pt optim.pt", "numbered": "step_#/model.pt step_#/optim.pt"}
+# the names, the bytes for each save, and whether the files stay open
+OUTPUTS = {
+    "a trajectory": ("traj.xtc", 100_000, True),
+    "two of a kind": ("traj_0.xtc traj_1.xtc", 100_000, True),
+    "named like weights": ("data.h5 model_history.bin", 100_000, True),
+    "appended": ("results.bin", 100_000, False),
+    "small and appended": ("energy.dat", 100, False),
+}
+
+
+@pytest.mark.parametrize(
+    ("output", "layout", "place", "is_synced"),
+    mostly_long(
+        [
+            *itertools.product(OUTPUTS, SAVES, ["alone"], [True, False]),
+            *itertools.product(OUTPUTS, ["fixed"], ["cluster"], [True]),
+        ],
+        *((output, "fixed", "alone", True) for output in OUTPUTS),
+    ),
+)
+def test_an_output_is_in_no_save(output, layout, place, is_synced):
+    names, size, stays_open = OUTPUTS[output]
+    keys = [f"run/{name}" for name in names.split()]
+
+    async def story(cluster):
+        node = await (cluster.add() if place == "alone" else second_node(cluster))
+        job = Story(cluster, node)
+        process = job._process(0)
+        files = {key: await process.open(key) for key in keys}
+
+        async def add(step):
+            for key in keys:
+                files[key] = fh = files.get(key) or await process.open(key, os.O_APPEND)
+                node.append(fh, bytes([step]) * size)
+                if is_synced:
+                    await node._call(lambda fh=fh: node._vfs.fsync(fh))
+                if not stays_open:
+                    await process.close(files.pop(key))
+
+        for step in (1, 2, 3):
+            await add(step)
+            await job.play(saves(SAVES[layout], [step], 8))
+        await add(4)
+        await job.check(f"| {SAVES[layout].replace('#', '4')}... !kill")
+        for key in keys:
+            assert await node.read(key) == b"".join(bytes([step]) * size for step in (1, 2, 3, 4))
+
+    run(story, **(ALONE if place == "alone" else {}))
+
+
+@pytest.mark.parametrize("has_progress", [True, False])
+def test_synced_bytes_stay_with_a_later_change_that_stays(has_progress):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        for step in (1, 2, 3, 4):
+            await job.play("progress.json 4s progress.json 4s")
+            await job._process(0).write_and_sync("run/a.bin", bytes([step]) * 100_000)
+            await job.play(f"{'progress.json' * has_progress} b.pt{'...' * (step == 4)}")
+        await job.play("!kill 3s")
+        assert (await tree_of(node))["run/a.bin"][0] == (4 if has_progress else 3)
+
+    run(story, **ALONE)
