@@ -24,7 +24,7 @@ from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_log, is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.saves import PATIENCE_NS
-from fs.checkpoints.writes import Kind, Write, role_in_job
+from fs.checkpoints.writes import SECOND_NS, Kind, Write, role_in_job
 
 
 class Evidence(enum.StrEnum):
@@ -386,18 +386,7 @@ def _whole_save(case: ComparedSave) -> list[Write]:
     for later in case.job.saves[case.job.saves.index(save) :]:
         if later.kind & save.kind or not later.kind:
             writes += later.writes
-    # epoch_3/ and its state stay with their weights, however soon step_4/ follows.
-    others = (other for other in case.job.saves if other.kind.isdisjoint(save.kind))
-    finished = case.checkpoints_of(one.key for other in others for one in other.large)
-    passed = {one for one in case.exports if save.large[-1].role in case.known_roles}
-    finished |= case.checkpoints_of(one.key for one in passed)
-    weights = (one for one in writes if one.role in save.kind and one not in passed)
-    finished -= case.checkpoints_of(one.key for one in weights)
-    writes = [
-        write
-        for write in writes
-        if write.kind in (Kind.DELETE, Kind.MOVE) or not finished & case.checkpoints_of([write.key])
-    ]
+    writes = _without_finished(case, writes)
     # state.json must not keep the step of a save that is undone.
     writes += case.distant_files()
     torn = [write for write in case.job.last_weights if _is_torn_export(case, write)]
@@ -414,6 +403,43 @@ def _whole_save(case: ComparedSave) -> list[Write]:
         or own & case.checkpoints_of([write.key])
         or write in torn
     ]
+
+
+def _without_finished(case: ComparedSave, writes: list[Write]) -> list[Write]:
+    """Leaves out the files of epoch_3/, if step_4/ has followed so soon that they look like a part of it."""
+    save, group_of = case.save, case.facts.group_of
+    added = (one for one in writes if one.kind not in (Kind.DELETE, Kind.MOVE))
+    groups = {write: group for write in added if (group := group_of(write.key))}
+    numbers = {write: group.numbers for write, group in groups.items()}
+    others = (
+        one for other in case.job.saves if other.kind.isdisjoint(save.kind) for one in other.large
+    )
+    finished = {group.numbers for one in others if (group := group_of(one.key))}
+    weights = [write for write in groups if write.role in save.large_roles]
+    if not groups:
+        return writes
+    last = max(groups, key=lambda write: write.began_ns)
+    own = [write for write in groups if numbers[write] == numbers[last]]
+    if save.large and not weights:
+        own = []  # the save has fixed names
+    began_ns = min((write.began_ns for write in own), default=0)
+    series = {groups[write].series for write in own if write.role in save.large_roles}
+    before = [one for one in writes if one.kind is Kind.FILE and one.began_ns < began_ns]
+    before = [one for one in before if not case.job.is_best(one.key)]
+    # Two failed attempts are of one series, and a fixed name goes back with all that followed it.
+    is_whole = set(save.writes).issuperset(own) and all(
+        one in groups
+        and not (one.role in save.large_roles and groups[one].series in series)
+        and one.ended_ns < began_ns - SECOND_NS
+        and not (one.is_open or one in case.facts.lost or _how_torn(case, one))
+        for one in before
+    )
+    if is_whole and save.is_committed is not False:
+        finished.update(numbers[one] for one in weights if one.began_ns < began_ns)
+    else:
+        finished.difference_update(map(numbers.get, weights))
+    finished.difference_update(map(numbers.get, own))
+    return [write for write in writes if numbers.get(write) not in finished]
 
 
 def _is_torn_export(case: ComparedSave, write: Write) -> bool:

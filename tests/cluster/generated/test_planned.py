@@ -41,6 +41,7 @@ HARMED = {
     "an epoch without a step": ("two-kinds", 1022, 90),
     "a step soon after an epoch": ("two-kinds", 1137, 26),
     "an epoch inside a save": ("two-kinds", 1148, 35),
+    "the state of an epoch": ("two-kinds", 159, 83),
     "a rotated epoch": ("two-kinds", 1015, 80),
     "a commit above other jobs": ("sweep", 1051, 90),
     "a commit of fixed names above other jobs": ("sweep", 1063, 41),
