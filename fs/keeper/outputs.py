@@ -8,6 +8,8 @@ Invariants:
 
 from __future__ import annotations
 
+import posixpath
+
 from fs.checkpoints.bursts import outlasts_saves
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix, is_staged, without_ranks
@@ -18,6 +20,8 @@ from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.site import Names
 from fs.metadata.usage import Usage
 from fs.threads import in_slices
+
+_WRITTEN_WHOLE = ".pt", ".pth", ".ckpt", ".safetensors"
 
 
 def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
@@ -38,19 +42,24 @@ def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
     usage = names.usage_of(file)
     if Usage.CONTINUED not in usage:
         return write is None and Usage.OUTPUT in usage
-    if write is not None and (write.replaced_ns is not None or write.key != key):
-        # Each save empties weights.h5, and then adds to it in several opens.
-        writer = book.writers.get(write.writer)
-        lasting = replace(write, ended_ns=file.mtime_ns, is_open=False)
-        return writer is not None and outlasts_saves(lasting, writer.writes, book.group_of)
-    if write is not None and file.mtime_ns - write.ended_ns < SECOND_NS:
-        return False
-    # Ranks may overwrite their weights in place, and then go back together.
-    return usage != Usage.CONTINUED or not _may_be_loaded(key)
+    if _may_be_loaded(key) and (usage == Usage.CONTINUED or _is_of_rank(key)):
+        return False  # ranks overwrite optim_3.pt in place, and go back together
+    if write is None or (writer := book.writers.get(write.writer)) is None:
+        return True
+    earlier = (one for one in writer.writes if one.began_ns < write.began_ns)
+    if write.replaced_ns is None and write.key == key and all(one.key != key for one in earlier):
+        return file.mtime_ns - write.ended_ns >= SECOND_NS
+    # Each save may begin last.h5 anew, and then add to it in several opens.
+    lasting = replace(write, ended_ns=file.mtime_ns, is_open=False)
+    return outlasts_saves(lasting, writer.writes, book.group_of)
 
 
 def _may_be_loaded(key: str) -> bool:
-    return has_weights_suffix(key) and (is_named_like_state(key) or without_ranks(key) != key)
+    return key.endswith(_WRITTEN_WHOLE) or (has_weights_suffix(key) and is_named_like_state(key))
+
+
+def _is_of_rank(key: str) -> bool:
+    return without_ranks(key) != key or posixpath.splitext(key)[0][-1:].isdigit()
 
 
 async def sparing_outputs(
