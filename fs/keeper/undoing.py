@@ -69,7 +69,7 @@ class LastSaves:
         keys = [file.key for file in earlier.files if file.is_data] if earlier else []
         return job, Facts(
             loaded=loaded,
-            unrecorded={file.key: file.size for file in unrecorded},
+            unrecorded={file.key: file.size for file in unrecorded if not self._is_cut_off(file)},
             group_of=self._book.grouping_for_threads(),
             accepted_ns=record.accepted_ns,
             saved_keys=series.history.habit.names or keys if record.is_fixed else (),
@@ -77,6 +77,11 @@ class LastSaves:
             node_lost_ns=max((one.loss.at_ns for one in idle), default=0),
             commit=self._commits.name_for(job),
         )
+
+    def _is_cut_off(self, file: SavedFile) -> bool:
+        """Returns whether its writer has left a file open and empty. Such a file completes no save."""
+        write = self._book.writers.last_write(file.ino)
+        return write is not None and write.is_open and not file.size
 
     def _new_markers(self, job: WritingJob, loaded: Precedent | None) -> list[SavedFile]:
         """Returns the usual trackers and markers that any process has set since the last save began."""
