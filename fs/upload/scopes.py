@@ -107,7 +107,8 @@ class Scopes:
             is_apart = differences.unit_of(writer.key) != unit
             if is_apart and not is_part_of_save(writer.key):
                 attr = transfer.paths.find(writer.key)
-                if attr is not None and usage_of(transfer.index, attr.ino):
+                may_be_mapped = attr is not None and transfer.open_files.may_hide_stores(attr.ino)
+                if attr is not None and (may_be_mapped or usage_of(transfer.index, attr.ino)):
                     synced.append((writer.key, attr))
         keys = (key for key, attr in synced if attr.uid in uids and not is_aside(key))
         if not (units := set(map(differences.unit_of, keys))):

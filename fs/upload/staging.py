@@ -52,6 +52,7 @@ from fs.upload.multipart import CompletedParts, MultipartUpload
 from fs.upload.open_outputs import CutSnapshots, OpenOutputs
 from fs.upload.plan import PathSet, Plan, make_plan
 from fs.upload.running_uploads import NodeQueues, RunningUploads
+from fs.upload.save_signs import is_complete
 from fs.upload.scheduler import Schedule
 from fs.upload.scopes import Scopes
 from fs.upload.store_side import SafeStore
@@ -211,22 +212,23 @@ class Staging:
         """Shows the keeper's targets as they were saved. An older version hides no synced one from later changes."""
         publisher = self._publisher
         keys = {*publisher.differences.synced, *publisher.outputs.in_rounds[self._unit]}
-        before = list(filter(None, map(changes.get, keys | self._open.taken.keys())))
+        before, series_of, passed = dict(changes), publisher.schedule.book.series_of, set()
         await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)
-        for found in before:
-            now = changes.get(found.key)
+        for found in filter(None, map(before.get, keys | self._open.taken.keys())):
+            now, series = changes.get(found.key), series_of(found.key)
             if found.is_output and found.key in publisher.claimed and must_precede(found):
                 self._missing.append(found)
-            if found.new is None or (
-                now is not None and now.new and now.new.attr == found.new.attr
-            ):
+            if found.new is None or (now and now.new and now.new.attr == found.new.attr):
                 continue
             if found.new_names or (now and now.new_names) or is_plain_log(found):
                 continue
-            if found.is_output or (must_precede(found) and (found.is_stepwise or not is_forced)):
+            if found.is_output or (must_precede(found) and series is None):
                 changes[found.key] = found
-            elif must_precede(found):
-                self._missing.append(found._replace(since_ns=found.new.attr.mtime_ns))
+            elif must_precede(found) and series and (not is_forced or is_complete(series)):
+                passed.add(series)  # all files of its newer save go, not only the synced ones
+        for key, found in before.items() if passed else ():
+            if not found.checkpoint and series_of(key) in passed:
+                changes[key] = found
 
     def _unclosed_saves(self) -> list[Difference]:
         """Returns the open files of those running checkpoints that lack nothing but a close."""

@@ -40,17 +40,24 @@ def held_behind(missing: Difference, changes: Iterable[Difference]) -> dict[str,
     assert missing.new is not None
     reason = f"it may rely on {missing.key}, which was synced before it and is not uploaded"
     decision, held = UploadDecision(UploadAction.HOLD, reason), {}
-    for found in changes:
+    since_ns = missing.since_ns
+    for found in sorted(changes, key=_changed_ns, reverse=True):
         owner = found.new.attr if found.new else found.old
+        if _changed_ns(found) < since_ns:
+            break
         if owner is None or owner.uid != missing.new.attr.uid or found.key.startswith(SPARE):
             continue
-        changed_ns = found.since_ns
-        if found.new is not None:
-            changed_ns = max(changed_ns, found.new.attr.ctime_ns, found.new.attr.mtime_ns)
         is_above = found.key.endswith("/") and missing.key.startswith(found.key)
-        if changed_ns >= missing.since_ns and not (is_plain_log(found) or is_above):
+        if not (is_plain_log(found) or is_above):
             held[found.key] = decision
+            if must_precede(found):  # earlier changes may rely on its earlier bytes
+                since_ns = min(since_ns, found.since_ns)
     return held
+
+
+def _changed_ns(found: Difference) -> int:
+    times_ns = (found.new.attr.ctime_ns, found.new.attr.mtime_ns) if found.new else (0,)
+    return max(found.since_ns, *times_ns)
 
 
 def deletions_behind(
