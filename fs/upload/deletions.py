@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
-from fs.checkpoints.names import is_best, is_log
+from fs.checkpoints.names import is_best
 from fs.checkpoints.records import may_hold_weights
 from fs.checkpoints.writes import Write, role_in_job
 from fs.keeper.book import KeptSeries
@@ -164,7 +164,7 @@ class EarlyDeletions:
             sent = (
                 one.since_ns
                 async for one in in_slices(differences)
-                if one.size and not is_log(one.key)
+                if one.size and not one.is_output
             )
             first_ns = min([since_ns async for since_ns in sent], default=transfer.now_ns())
             found = [

@@ -197,7 +197,8 @@ class Switch:
         return self._stays.get(key, KEPT) is not KEPT or bool(found and found.new)
 
     def may_move(self, key: str) -> bool:
-        if (updates := updates_of(self._transfer.store)) and updates.find(key):
+        updates = updates_of(self._transfer.store)
+        if updates and (file := updates.find(key)) and (file.is_certain or updates.fork_of(key)):
             return False  # its upload looks for the commits of other jobs
         return key not in self._publisher.unmovable and not self._objects.is_unsure(key)
 
@@ -235,7 +236,7 @@ class Switch:
                 offset = self._publisher.writer.append_offset(found.key, found.new.attr)
                 if offset is not None and found.old == self._objects.get(found.key):
                     self._appended[found.key] = offset
-        order = partial(order_steps, backups=planner.backups, appended=self._appended)
+        order = partial(order_steps, backups=planner.backups)
         return await run_in_thread(order, rest, planner.groups, job)
 
     async def _plan_moves(

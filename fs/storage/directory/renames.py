@@ -148,7 +148,7 @@ class Renames:
         ways: dict[int, tuple[str, str]] = {}  # the first and the last name of each directory
         for count, move in enumerate(moves, 1):
             ways[move.ino] = ways.get(move.ino, (move.source,))[0], move.key
-            if len(ways) != 2:
+            if len(ways) != 2 or any(later.ino in ways for later in moves[count:]):
                 continue
             (old, end), (new, key) = sorted(ways.values(), key=lambda way: is_staged(way[0]))
             if old == key and is_staged(new) and is_staged(end):
