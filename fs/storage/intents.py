@@ -247,7 +247,8 @@ class _Finisher:
                 raise StoreRefused(f"cannot append to {store.url(key)}: it is in no directory")
             self._directory.append(key, change.data, change.meta, change.before)
         elif change.upload_id:
-            store.complete(key, change.upload_id, parts, expect)
+            was_deleted = old is None and change.before  # then AWS refuses a condition
+            store.complete(key, change.upload_id, parts, None if was_deleted else expect)
         elif change.sources:
             source = self._source_of(change)
             store.copy(source.key, key, change.meta, source.etag, expect)

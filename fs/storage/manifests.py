@@ -16,7 +16,14 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from fs.checkpoints.records import MAX_RECORD_BYTES, Habit, SavedFile, series_id
-from fs.storage.base import MANIFESTS, SPARE, ObjectMissing, ObjectStore, StoreRefused
+from fs.storage.base import (
+    MANIFESTS,
+    SPARE,
+    ObjectMissing,
+    ObjectStore,
+    StoreRefused,
+    TransferDamaged,
+)
 from fs.storage.local_ids import local_gid, local_uid
 from fs.storage.object_metadata import PREFIX, is_usable_part
 from fs.types import InodeNumber
@@ -125,7 +132,9 @@ def read_record(store: ObjectStore, key: str, kind: type[T]) -> T | None:
         return msgspec.json.decode(store.read(key, MAX_RECORD_BYTES)[0], type=kind)
     except ObjectMissing:
         return None
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeError, TransferDamaged) as error:
+        if isinstance(error, TransferDamaged) and store.head(key).size <= MAX_RECORD_BYTES:
+            raise  # a broken connection
         text = f"it is damaged or from a newer ckptfs ({error}): upgrade, or delete this object"
         raise StoreRefused(f"cannot read {store.url(key)}: {text}") from None
 

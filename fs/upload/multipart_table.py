@@ -13,6 +13,8 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, TypeVarTuple
 
+import trio
+
 from fs.metadata.database import Index
 from fs.storage.base import ObjectStore, PendingUpload, StoreRefused
 
@@ -42,6 +44,9 @@ class MultipartTable:
     def __init__(self, index: Index) -> None:
         self._index = index
         self._db = index.db
+        self.changed = (
+            trio.Event()
+        )  # an upload has got its ID, or has ended; its reader replaces it
 
     def entries(self) -> list[UploadEntry]:
         """Returns all unfinished uploads, oldest first."""
@@ -61,6 +66,9 @@ class MultipartTable:
     def upload_ids(self) -> set[str | None]:
         """Returns the IDs that the store has given to the uploads."""
         return {row[0] for row in self._db.execute("SELECT upload_id FROM upload")}
+
+    def keys_by_upload(self) -> dict[str, str]:
+        return dict(self._db.execute("SELECT upload_id,key FROM upload WHERE upload_id!=''"))
 
     def _select(self, condition: str, *values: int | str) -> list[UploadEntry]:
         rows = self._db.execute(
@@ -92,6 +100,7 @@ class MultipartTable:
                 " VALUES(?,?,?,?,?,?,?,?)",
                 (key, ino, version, whole, part_bytes, json.dumps(before), now_ns, upload_id),
             )
+        self.changed.set()
         assert cursor.lastrowid is not None
         return UploadEntry(
             cursor.lastrowid, key, ino, version, whole, part_bytes, before, now_ns, upload_id
@@ -101,6 +110,7 @@ class MultipartTable:
         """Records the upload ID that the store returned."""
         with self._index.transaction():
             self._db.execute("UPDATE upload SET upload_id=? WHERE id=?", (upload_id, entry_id))
+        self.changed.set()
 
     def abandon(self, entry_id: int) -> None:
         """Lets `AbandonedUploads` abort an upload: no file has inode 0."""
@@ -130,6 +140,7 @@ class MultipartTable:
         """Removes the entry of a completed or aborted upload. Call inside a transaction."""
         self._db.execute("DELETE FROM part WHERE upload=?", (entry_id,))
         self._db.execute("DELETE FROM upload WHERE id=?", (entry_id,))
+        self.changed.set()
 
 
 def own_orphans(entry: UploadEntry, listed: Iterable[PendingUpload]) -> list[str]:

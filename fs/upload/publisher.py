@@ -175,6 +175,9 @@ class Publisher:
                 await self.nursery.start(self.keeper.run)
                 if not self.schedule.book.has_followed:
                     await self.remains.remove_parts()
+                self.start_task(
+                    partial(self.remains.list_uploads, not self.schedule.book.has_followed)
+                )
                 self.remains.has_intents = True
                 await self._guarded(self._recheck_spares)
                 self.nursery.start_soon(self._delete_early)

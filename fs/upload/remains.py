@@ -2,7 +2,8 @@
 
 Invariants:
 - An intent goes when no round of this publisher works on it. A new owner has finished it before (fs.storage.intents).
-- The parts of earlier owners go before the first round of a new one. Only a directory shows whose they are.
+- The parts of earlier owners go before the first round of a new one. A bucket does not show whose they are, so
+  there the owner keeps a list of its uploads, and only those are aborted.
 - Spare objects without a record go in a drain, unless the safe checkpoint of a run that still exists needs them.
 - While two jobs share the store, no intent and no spare object goes: it may be the other job's.
 """
@@ -16,13 +17,17 @@ import trio
 
 from fs.storage.base import MANIFESTS, SPARE, ObjectStore, StoreError, StoreRefused, as_directory
 from fs.storage.intents import read_intents, remove_intent
-from fs.storage.manifests import Manifest, list_records, read_record
-from fs.storage.ownership import has_company
+from fs.storage.manifests import Manifest, list_records, read_record, write_record
+from fs.storage.ownership import OwnedStore, has_company
 from fs.storage.retry import Backoff
-from fs.threads import run_in_thread
+from fs.threads import for_each, run_in_thread
 from fs.upload.context import TransferContext
 
 log = logging.getLogger("ckptfs.upload")
+
+UPLOADS_KEY = f"{MANIFESTS}uploads.json"  # the key of each unfinished upload, by its ID
+GATHER_S = 0.25  # the uploads that begin together share one request
+LISTED_PER_S = 500
 
 
 class Remains:
@@ -46,6 +51,47 @@ class Remains:
                 await run_in_thread(directory.abort_others, "", known, abandon_on_cancel=True)
         except StoreError as error:
             log.info("cannot remove the unfinished uploads of earlier mounts: %s", error)
+
+    async def list_uploads(self, is_new_owner: bool) -> None:
+        """Keeps the list of unfinished uploads in a bucket, until cancelled. No upload waits for it."""
+        store, table = self._transfer.store, self._transfer.multipart_table
+        listed: dict[str, str] | None = None
+        backoff = Backoff()
+        while as_directory(store) is None:
+            table.changed = trio.Event()
+            try:
+                if listed is None:
+                    listed = await self._take_over_uploads(is_new_owner)
+                uploads = table.keys_by_upload()
+                is_outdated = uploads.keys() - listed.keys() or (listed and not uploads)
+                if is_outdated and self._transfer.may_commit():
+                    write = partial(write_record, store, UPLOADS_KEY, uploads or None)
+                    await run_in_thread(write, abandon_on_cancel=True)
+                    listed = uploads
+                await table.changed.wait()
+                await trio.sleep(GATHER_S + len(listed) / LISTED_PER_S)
+            except StoreError as error:
+                log.info("cannot list the unfinished uploads in the store: %s", error)
+                if isinstance(error, StoreRefused):
+                    listed = listed or {}
+                    await table.changed.wait()
+                await trio.sleep(backoff.next_s(refused=True))
+
+    async def _take_over_uploads(self, is_new_owner: bool) -> dict[str, str]:
+        """Returns the stored list, after aborting the uploads of an earlier owner in it."""
+        transfer, store = self._transfer, self._transfer.store
+        read = partial(read_record, store, UPLOADS_KEY, dict[str, str])
+        listed = await run_in_thread(read, abandon_on_cancel=True) or {}
+
+        async def abort(upload_id: str) -> None:
+            await run_in_thread(store.abort, listed[upload_id], upload_id, abandon_on_cancel=True)
+
+        if listed and is_new_owner and not has_company(store):
+            if isinstance(store, OwnedStore):
+                store.ownership.require()
+            strays = sorted(listed.keys() - transfer.multipart_table.upload_ids())
+            await for_each(strays, abort, transfer.sizes.uploads)
+        return listed
 
     async def remove_intents(self) -> None:
         if (

@@ -46,3 +46,17 @@ def test_upload_begins_again_after_a_conflict(tmp_path, make_store, proxy, bucke
         node.close()
 
     run(main)
+
+
+def test_upload_is_completed_after_the_deletion_of_its_key(make_store, proxy):
+    store = make_store()
+    etag, upload_id = store.put("index", b"old", {}), store.start("index", {}, 5 * MIB)
+    parts = [(1, store.put_part("index", upload_id, 1, b"new"))]
+    store.delete("index", etag)
+    proxy.inject(
+        s3_faults.answer(409, "ConditionalRequestConflict"),
+        operation="complete_multipart_upload",
+        when=lambda request: "if-none-match" in str(request.headers).lower(),
+    )
+    store.complete("index", upload_id, parts, "")
+    assert store.read("index", 9)[0] == b"new"

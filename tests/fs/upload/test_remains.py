@@ -1,0 +1,73 @@
+"""What a lost owner, a network filesystem or damage leaves in a store stops no later job."""
+
+import os
+
+import pytest
+
+from fs.storage.base import HIDDEN, MANIFESTS, OWNER_KEY
+from fs.storage.directory.store import DirectoryStore
+from fs.upload.remains import UPLOADS_KEY
+from tests.support.tiers import mostly_long
+from tests.support.virtual.cluster import run
+from tests.support.virtual.node import LARGE_BYTES
+from tests.support.virtual.writer import Process
+
+DAMAGES = {
+    "huge": lambda path: os.truncate(path, 4 << 30),
+    "no text": lambda path: path.write_bytes(b'{"format":1,"series":"\xff"}'),
+    "a pipe": lambda path: (path.unlink(), os.mkfifo(path)),
+    "a directory": lambda path: (path.unlink(), path.mkdir()),
+}
+
+
+@pytest.mark.parametrize("damage", mostly_long(DAMAGES, "huge"))
+def test_damaged_records_stop_no_upload(tmp_path, damage):
+    async def story(cluster):
+        cluster.store = DirectoryStore(str(tmp_path))
+        cluster.is_job = cluster.covers_store = True
+        for step in (1, 2):
+            node = await cluster.add()
+            await Process(node).write(f"step_{step}/model.pt", bytes(100_000))
+            await cluster.until((tmp_path / f"step_{step}/model.pt").exists)
+            assert not (await node.umount()).unsaved
+            for name in ("lessons", "retention", "intents/1", "unfinished/1") if step == 1 else ():
+                cluster.store.put(f"{MANIFESTS}{name}.json", b"{}", {})
+            for path in list((tmp_path / HIDDEN).rglob("*")):
+                if path.is_file() and path != tmp_path / OWNER_KEY and path.name != "lock":
+                    DAMAGES[damage](path)
+
+    run(story, has_store=True, cluster="")
+
+
+@pytest.mark.parametrize("nodes", mostly_long([1, 3], 1))
+def test_next_owner_of_a_bucket_aborts_only_uploads_of_ckptfs(nodes):
+    async def story(cluster):
+        cluster.is_job, store = True, cluster.store
+        process = Process([await cluster.add() for _ in range(nodes)][-1])
+        await process.begin("step_1/optim.pt", b"so the save has no end")
+        await process.write(key := "step_1/model.pt", bytes(2 * LARGE_BYTES))
+        await cluster.until(lambda: store.uploads(key))
+        await cluster.sleep(1)
+        foreign = store.start(key, {}, 5 << 20)
+        for node in cluster.nodes:
+            node.power_off()
+        assert len(store.uploads(key)) == 2
+        await cluster.add(cluster="")
+        await cluster.sleep(10)
+        assert [upload.upload_id for upload in store.uploads(key)] == [foreign]
+        assert UPLOADS_KEY not in [one.key for one in store.list(MANIFESTS).objects]
+
+    run(story, has_store=True, **({"cluster": ""} if nodes == 1 else {}))
+
+
+@pytest.mark.parametrize("name", [".nfs00000000012abc0000000001", ".nfs.conf"])
+def test_directory_goes_although_nfs_keeps_its_open_files(tmp_path, name):
+    store = DirectoryStore(str(tmp_path))
+    for key in (keys := ["step_3/", "step_3/model/", "step_3/model/a.pt"]):
+        store.put(key, b"", {})
+    (tmp_path / keys[1] / name).touch()
+    for key in reversed(keys):
+        store.delete(key)
+    assert (tmp_path / "step_3").exists() == (is_of_user := name == ".nfs.conf")
+    store.abort_others("", ())
+    assert len(list(tmp_path.rglob(name))) == is_of_user
