@@ -141,13 +141,16 @@ class Disk:
 
     def _open_directory(self) -> int:
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        status = os.fstat(fd)
-        if status.st_uid != os.geteuid() or status.st_mode & 0o077:
+        if not self._is_private(fd):
             os.close(fd)
             raise PermissionError(errno.EACCES, "other users have access to its directory")
         with contextlib.suppress(OSError):  # tells mount.system.disk_dir that it is in use
             fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return fd
+
+    def _is_private(self, fd: int) -> bool:
+        status = os.fstat(fd)
+        return status.st_uid == os.geteuid() and not status.st_mode & 0o077
 
     def _directory(self) -> int:
         if self._fd is None:

@@ -9,6 +9,7 @@ Invariants:
   New times stay in memory until a thread has stored them.
 - Before a close or an fsync returns, the symlink `FILE.closed` records the file's path. A later job deletes only files
   without that record: the others may be the only copy of a save.
+- A file for whose copy the store has no space is *lent* to its upload, as a hard link. It must not change after that.
 - The worker makes all writes. Changes and written bytes are counted, because the times of such a filesystem may be
   whole seconds, and its blocks may be late or compressed.
 """
@@ -28,7 +29,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
@@ -89,6 +90,14 @@ class _Times(NamedTuple):
     are_given: bool
 
 
+class FileOwner(Protocol):
+    """fs.cache.overflow_spill describes the methods."""
+
+    def is_final(self, file: str, version: int) -> bool: ...
+
+    async def take_back(self, ino: int) -> None: ...
+
+
 class Overflow(Disk):
     """The directory *path*, which may not exist yet. `last_error`: why the store has refused the latest file."""
 
@@ -107,7 +116,12 @@ class Overflow(Disk):
         self._space_asked = trio.Event()
         self._kept: dict[str, int] = {}  # descriptors
         self._times: dict[str, _Times] = {}
-        self._lock = threading.Lock()  # for both; no thread holds it during a call to the store
+        self.owner: FileOwner | None = None  # fs.cache.overflow_spill sets it
+        self.lent: dict[str, list[Callable[[], None]]] = {}  # with the calls that abort the uploads
+        self._lending = threading.Lock()
+        self._lock = (
+            threading.Lock()
+        )  # for descriptors and times; no thread holds it during a call to the store
 
     def outwait_pauses(self) -> None:
         """Lets no call count as failed because it takes long."""
@@ -121,6 +135,8 @@ class Overflow(Disk):
             for name in os.listdir(self._directory()) if self.is_used else ():
                 if name.endswith(SUFFIX):
                     self._kept[name] = super().open(name, os.O_RDWR)
+                    if os.fstat(self._kept[name]).st_nlink > 1:
+                        self.lent[name] = []
 
     def close(self) -> None:
         while self._kept:
@@ -156,7 +172,7 @@ class Overflow(Disk):
 
     async def store_times(self, name: str) -> None:
         """Gives a closed file its new times, if the store allows it."""
-        if (times := self._times.get(name)) is not None:
+        if (times := self._times.get(name)) is not None and name not in self.lent:
             await self.run(partial(super().set_times, name, times.atime_ns, times.mtime_ns))
             await self.run(partial(self._forget_times, name, times))
 
@@ -167,6 +183,42 @@ class Overflow(Disk):
         with self._lock:
             if self._times.get(name) is times:
                 self._times.pop(name, None)
+
+    # files that become objects
+
+    def lend(self, fd: int, version: int, path: bytes, abort: Callable[[], None]) -> bool:
+        """Implements fs.storage.base.Lender. Call it in a thread."""
+        status = cached_fstat(fd)
+        with self._lock:
+            names = [
+                name
+                for name, kept in self._kept.items()
+                if os.path.samestat(cached_fstat(kept), status)
+            ]
+
+        def reserve() -> bool:
+            if self.owner is None or not self.owner.is_final(names[0], version):
+                return False
+            self.lent.setdefault(names[0], []).append(abort)
+            return True
+
+        if not names or threading.get_ident() == self._loop_thread:
+            return False
+        with self._lending:
+            if not trio.from_thread.run_sync(reserve):
+                return False
+            os.link(names[0], path, src_dir_fd=self._directory(), follow_symlinks=False)
+        return True
+
+    def end_loan(self, name: str) -> None:
+        """Aborts the uploads of a lent file. It stays lent if it has become an object. Call it in a thread."""
+        with self._lending:
+            for abort in self.lent.get(name, ()):
+                abort()
+            with open(self.open(name, os.O_RDONLY), "rb", 0) as file:
+                if os.fstat(file.fileno()).st_nlink == 1:
+                    os.fchmod(file.fileno(), 0o600)
+                    self.lent.pop(name, None)
 
     # the space of the store
 
@@ -283,6 +335,15 @@ class Overflow(Disk):
 
         return await super().run_with_file(fd, write_behind_and_call)
 
+    def _is_private(self, fd: int) -> bool:
+        status = os.fstat(fd)
+        if status.st_uid == os.geteuid() and status.st_mode & 0o777 != 0o700:
+            with contextlib.suppress(
+                OSError
+            ):  # `chmod -R g+rX` or `setfacl -R` was meant for the run
+                os.fchmod(fd, status.st_mode & 0o7000 | 0o700)
+        return super()._is_private(fd)
+
     def _briefly(self, kind: str, call: Callable[[], object]) -> None:
         call()
 
@@ -298,6 +359,7 @@ class Overflow(Disk):
     def delete(self, name: str) -> None:
         with self._lock:
             self._times.pop(name, None)
+            self.lent.pop(name, None)
             fd = self._kept.pop(name, None)
         if fd is not None:
             close_outside_loop(fd)

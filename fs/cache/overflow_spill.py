@@ -2,7 +2,8 @@
 
 Invariants:
 - Only a file that is being changed goes there. An upload frees the RAM of a closed file just as fast.
-- A file there is written to the store twice. So a writer first waits for uploads, if they can free memory.
+- A file there is written to the store twice, if that has the space. So a writer first waits for uploads, if they can
+  free memory.
 - A move is synced but not read back, like the later writes to that file and like an upload. Its writer waits for it.
 - A file leaves as soon as it can be evicted: it counts towards the user's quota.
 """
@@ -10,16 +11,18 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from functools import partial
 
 import trio
 
 from fs.cache import disk_io
-from fs.cache.arena import DATA, data_name, ino_of
+from fs.cache.arena import DATA, HELD, data_name, ino_of
 from fs.cache.disk import LOOP_WAIT_S
 from fs.cache.file_sizes import MARGIN
 from fs.cache.spill import CHECK_S, PROBE_S, Spiller
+from fs.errors import FsError
 
 PATIENCE_S = 30.0  # the longest wait for uploads; at most half of `full_wait_s`
 STANDSTILL_S = 1.0  # the longest wait for an earlier writer that does not write
@@ -33,6 +36,8 @@ class OverflowSpiller(Spiller):
     _moves = 0  # also those that still create their file
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        assert self._arena.overflow is not None
+        self._arena.overflow.owner = self
         # a dead worker may have changed these
         writing = self._open_files.writing_inodes()
         self._arena.changed_in_overflow.update(filter(self._arena.is_on_disk, writing))
@@ -40,7 +45,6 @@ class OverflowSpiller(Spiller):
             nursery.start_soon(self._places.empty_trash, PROBE_S)
             nursery.start_soon(self._move_writers)
             nursery.start_soon(self._evict_uploaded)
-            assert self._arena.overflow is not None
             nursery.start_soon(self._arena.overflow.watch_space, measured := trio.Event())
             with trio.move_on_after(LOOP_WAIT_S):
                 await measured.wait()
@@ -73,6 +77,29 @@ class OverflowSpiller(Spiller):
 
     def is_stuck(self, ino: int) -> bool:
         return self._arena.is_on_disk(ino) and ino not in self._moving and self.disk.is_refusing
+
+    def is_final(self, file: str, version: int) -> bool:
+        """Returns whether a file of the overflow has exactly a version, and no writer."""
+        names = *self._places.on_disk(DATA), *self._places.on_disk(HELD)
+        own = [name for name in names if self._places.file_of(name) == file]
+        for ino in filter(None, map(ino_of, own)):
+            attr = self._index.attr(ino)
+            is_written = self._open_files.has_writers(ino) or self._arena.is_changing(ino)
+            if attr is None or attr.version != version or is_written:
+                return False
+        return any(ino_of(name) or name.endswith(f"-{version}") for name in own)
+
+    async def take_back(self, ino: int) -> None:
+        """Ends the upload of a lent file, or else copies the file. Raises FsError ENOSPC."""
+        overflow, name = self._arena.overflow, data_name(ino)
+        assert overflow is not None
+        file = self._places.file_of(name) or ""
+        with contextlib.suppress(OSError):
+            await overflow.run(partial(overflow.end_loan, file))
+        if self._places.is_lent(name):
+            await self._move(name, overflow.size_of(file))
+        if self._places.is_lent(name) and self._places.file_of(name) == file:
+            raise FsError(errno.ENOSPC, "the store has no space for a second version of the file")
 
     async def _replace(self, name: str, new: str) -> bool:
         attr = self._index.attr(ino_of(name))

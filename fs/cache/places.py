@@ -79,6 +79,16 @@ class Places:
         except OSError:
             return None
 
+    def is_lent(self, name: str) -> bool:
+        """Returns whether the store shares the contents of a name (fs.cache.overflow)."""
+        return isinstance(self.disk, Overflow) and self.file_of(name) in self.disk.lent
+
+    async def take_back(self, ino: int) -> None:
+        """Tries to give a file with lent contents its own. Raises FsError."""
+        assert isinstance(self.disk, Overflow)
+        assert self.disk.owner is not None
+        await self.disk.owner.take_back(ino)
+
     def is_in_ram(self, fd: int) -> bool:
         return self.disk is None or not self.disk.is_used or cached_fstat(fd).st_dev == self._device
 

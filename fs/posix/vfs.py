@@ -366,6 +366,10 @@ class Vfs:
                 self.shared.hold_for_readers(ino)
             if truncates and not self.open_files.is_open(ino) and self._leaves_backing_file(ino):
                 return attr
+            if self.arena.places.is_lent(data_name(ino)):
+                await self.arena.places.take_back(ino)
+                attr = self._attr_with_contents(ino)
+                continue
             if not held.of_file(ino):
                 self.arena.note_change(ino)
                 return attr

@@ -17,7 +17,7 @@ from __future__ import annotations
 import errno
 import io
 import os
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
 
@@ -324,6 +324,14 @@ class OpenFile(Protocol):
     def read(self, offset: int, size: int) -> tuple[bytes, int]: ...
 
 
+class Lender(Protocol):
+    """Has files in the filesystem of a directory store."""
+
+    def lend(self, fd: int, version: int, path: bytes, abort: Callable[[], None]) -> bool:
+        """Links an open file to a path, if it has that version and will keep it. *abort* removes the link again."""
+        ...
+
+
 class PlainDirectory(Protocol):
     """The further methods of a store whose objects are the files of a directory.
 
@@ -331,6 +339,7 @@ class PlainDirectory(Protocol):
     """
 
     is_covered: bool
+    lender: Lender | None
 
     def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
         """Gives a file its ETag back, if nothing has changed but its time, which was *mtime_ns*. May read all of it."""

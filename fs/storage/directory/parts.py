@@ -6,7 +6,8 @@ Invariants:
 - An upload exists while `about` can be read. If a crash loses that file, the upload begins again.
 
 An upload is a directory with `about` (JSON), `data` (the temporary file) and one empty file NUMBER-SIZE-ETAG for each
-part in `data`. Several nodes may add parts at the same time.
+part in `data`. Several nodes may add parts at the same time. If the store has no space for a copy of a file that
+lies in its filesystem already, `data` becomes a hard link to that file, and the empty file `lent-INODE` says so.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ import re
 import secrets
 import shutil
 import stat
+import threading
 import time
 from collections.abc import Container, Iterator
+from functools import partial
 
 import msgspec
 
@@ -26,16 +29,22 @@ from fs.storage.base import (
     HIDDEN,
     Body,
     BodyReader,
+    Lender,
     Meta,
     PendingUpload,
     StoreRefused,
     UploadedPart,
     UploadMissing,
+    lacks_space,
 )
+from fs.storage.body import FileBody
 from fs.storage.directory.atomic_files import write_all
 from fs.storage.directory.attributes import MAX_RECORD_BYTES
 from fs.storage.directory.directories import Directories
+from fs.storage.directory.permissions import copy_acls, if_permitted, set_mode
 from fs.storage.directory.tree import MISSING, Tree, descriptor
+from fs.storage.object_metadata import parse_metadata
+from fs.syscalls import cached_fstat
 
 _UPLOADS = f"{HIDDEN}/uploads/"
 _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
@@ -55,6 +64,7 @@ class MultipartFiles:
     def __init__(self, tree: Tree, directories: Directories) -> None:
         self._tree = tree
         self._directories = directories
+        self._borrowing = threading.Lock()
 
     def start(self, key: str, meta: Meta, part_bytes: int) -> str:
         """Starts an upload. Returns its ID."""
@@ -72,7 +82,9 @@ class MultipartFiles:
             raise
         return upload_id
 
-    def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
+    def put_part(
+        self, key: str, upload_id: str, number: int, body: Body | bytes, lender: Lender | None
+    ) -> str:
         """Writes a part into the temporary file. Returns its ETag."""
         reader = BodyReader(body)
         size, etag = len(reader), secrets.token_hex(16)
@@ -84,11 +96,64 @@ class MultipartFiles:
             for part in _list_parts(upload):
                 if part.number == number:  # an earlier attempt, which is overwritten now
                     os.unlink(_part_path(upload, part))
-            with _data_of(upload, os.O_WRONLY) as fd:
-                write_all(fd, reader, (number - 1) * info.part_bytes)
-                os.fdatasync(fd)
+            borrow = partial(self._borrow, upload, upload_id, info, body, lender)
+            try:
+                is_written = not borrow(is_full=False) and _write(
+                    upload, reader, (number - 1) * info.part_bytes
+                )
+            except OSError as error:
+                if not (lacks_space(error) and borrow(is_full=True)):
+                    raise
+                is_written = False
+            if not is_written:
+                reader = BodyReader(body)
+                while reader.read():  # this compares its checksum
+                    pass
             with open(_part_path(upload, UploadedPart(number, size, etag)), "xb"):
                 return etag
+
+    def _borrow(
+        self,
+        upload: bytes,
+        upload_id: str,
+        info: _UploadInfo,
+        body: Body | bytes,
+        lender: Lender | None,
+        *,
+        is_full: bool,
+    ) -> bool:
+        """Takes the whole file of a body in place of a copy, if space is short. Returns whether the upload has it.
+
+        A copy is better otherwise: it has the striping of its directory, and leaves the file free to change.
+        """
+        if lender is None or not isinstance(body, FileBody):
+            return False
+        source, version = cached_fstat(body.fd), parse_metadata(info.meta, -1).version
+        if version is None or source.st_dev != os.stat(upload).st_dev:
+            return False
+        if not is_full and shutil.disk_usage(upload).free > 2 * source.st_size:
+            return False  # only a write shows a quota
+        abort, link = (
+            partial(self.remove, info.key, upload_id),
+            upload + secrets.token_hex(8).encode(),
+        )
+        with self._borrowing, _data_of(upload, os.O_RDONLY) as copy:
+            if _is_lent(upload, copy):
+                return True
+            try:
+                if not lender.lend(body.fd, version, link, abort):
+                    return False
+            except OSError:  # no hard links here
+                return False
+            with descriptor(link) as fd:
+                with if_permitted():
+                    os.fchown(fd, -1, os.fstat(copy).st_gid)
+                mode = os.fstat(copy).st_mode
+                set_mode(fd, mode if copy_acls(copy, fd) else mode & ~stat.S_IRWXG)
+                os.fdatasync(fd)
+                open(upload + b"lent-%d" % os.fstat(fd).st_ino, "wb").close()
+            os.replace(link, upload + b"data")
+        return True
 
     def parts(self, key: str, upload_id: str) -> list[UploadedPart]:
         """Returns the parts that have been written."""
@@ -111,6 +176,8 @@ class MultipartFiles:
             # an earlier attempt may have made it read-only
             with _data_of(upload, os.O_RDONLY) as fd:
                 if os.fstat(fd).st_size != sum(found):
+                    if _is_lent(upload, fd):
+                        raise UploadMissing("the file of the upload has another size")
                     with _data_of(upload, os.O_WRONLY) as writable:
                         os.ftruncate(writable, sum(found))
                         os.fsync(writable)
@@ -177,9 +244,23 @@ def _read_info(upload: bytes) -> _UploadInfo | None:
 def _data_of(upload: bytes, flags: int) -> Iterator[int]:
     with descriptor(upload + b"data", flags) as fd:
         status = os.fstat(fd)
-        if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
+        if not stat.S_ISREG(status.st_mode) or (status.st_nlink > 1 and not _is_lent(upload, fd)):
             raise UploadMissing("another program has replaced the file of the upload")
         yield fd
+
+
+def _is_lent(upload: bytes, fd: int) -> bool:
+    return os.path.lexists(upload + b"lent-%d" % os.fstat(fd).st_ino)
+
+
+def _write(upload: bytes, reader: BodyReader, offset: int) -> bool:
+    """Writes a part. Returns False if the upload has the whole file already."""
+    with _data_of(upload, os.O_WRONLY) as fd:
+        if os.fstat(fd).st_nlink > 1:
+            return False
+        write_all(fd, reader, offset)
+        os.fdatasync(fd)
+    return True
 
 
 def _part_path(upload: bytes, part: UploadedPart) -> bytes:

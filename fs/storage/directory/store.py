@@ -25,6 +25,7 @@ from fs.storage.base import (
     SPARE,
     Body,
     BodyReader,
+    Lender,
     Limits,
     Meta,
     Move,
@@ -71,6 +72,7 @@ class DirectoryStore:
     """
 
     is_covered = False
+    lender: Lender | None = None
     page_size = 10_000  # large, because each page reads its directories again
 
     def __init__(self, path: str, *, use_xattrs: bool = True) -> None:
@@ -190,7 +192,9 @@ class DirectoryStore:
             self.recognize(source, etag, parse_metadata(dict(meta), -1).mtime_ns or 0)
         with self._errors("copying", source), self._files.opened(source) as (fd, info):
             self._tree.check_key(key)
-            is_growing = etag and (has_grown(etag, info.etag) or is_mixed(etag)) and is_log(source)
+            is_growing = etag and (
+                is_mixed(etag) or (has_grown(etag, info.etag) and is_log(source))
+            )
             if etag and is_growing and key == source:
                 apply_changes(fd, info.meta, meta)  # `chmod -R` includes Slurm's output
                 return etag
@@ -336,7 +340,7 @@ class DirectoryStore:
 
     def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
         with self._errors(f"storing part {number} of", key, upload_id):
-            return self._uploads.put_part(key, upload_id, number, body)
+            return self._uploads.put_part(key, upload_id, number, body, self.lender)
 
     def complete(
         self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None

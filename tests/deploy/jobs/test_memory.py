@@ -237,18 +237,59 @@ assert warns("did not fit", "/dev/shm leaves"), status()
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, raises=TimeoutError, reason="the upload copies the overflow's file")
 def test_file_that_fits_into_the_store_once_is_stored(run):
     job = """
 save("large.pt", 70)
 check("large.pt", 70)
-if subprocess.run(["ckptfs", "wait", "--timeout", "15", "."]).returncode:
-    print("never stored", status()["warnings"])
-    os.unlink("large.pt")
+ckptfs("wait")
 """
-    output = run(job, before="mount -t tmpfs -o size=100m none ../other; cd ../other")
-    if "never stored" in output:
-        raise TimeoutError(output)
+    run(
+        job,
+        before=small_store(100),
+        after='check("large.pt", 70); assert os.stat("large.pt").st_nlink == 1',
+    )
+
+
+def small_store(mib):
+    return f"mount -t tmpfs -o size={mib}m none ../other; cd ../other"
+
+
+@pytest.mark.long
+def test_change_of_an_overflowed_file_spares_its_stored_version(run):
+    job = """
+with open("large.pt", "wb") as file:
+    reader = open("large.pt", "rb")  # so it stays in the overflow
+    file.writelines(blocks("large.pt", 70))
+ckptfs("wait")
+stored = open("/dev/shm/bare/large.pt", "rb")
+assert os.fstat(stored.fileno()).st_nlink == 2
+with open("large.pt", "ab") as file:
+    file.write(b"tail")
+    file.flush()
+    assert os.fstat(stored.fileno()).st_size == 70 * MIB
+"""
+    before = f"{small_store(180)}; mkdir /dev/shm/bare; mount --bind . /dev/shm/bare"
+    run(
+        job,
+        before=before,
+        after='check("large.pt", 70, b"tail"); assert not glob.glob(".*conflict*")',
+    )
+
+
+@pytest.mark.long
+def test_overflow_goes_on_after_the_user_shares_the_run(run):
+    job = """
+save("step_1.pt", 70)
+ckptfs("wait")
+subprocess.run("chmod -R g+rwX,o+rX /dev/shm/bare", shell=True)
+save("step_2.pt", 70)
+assert [os.stat(path).st_mode & 0o77 for path in glob.glob("/dev/shm/bare/.*/overflow-*")] == [0]
+"""
+    run(
+        job,
+        before="mkdir /dev/shm/bare; mount --bind . /dev/shm/bare",
+        after='check("step_2.pt", 70)',
+    )
 
 
 @pytest.mark.long
