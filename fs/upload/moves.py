@@ -139,12 +139,16 @@ class MovePlanner:
             for top in self._below.keys() & prefixes_above(key):
                 self._below[top].append(key)
         # a directory can be renamed into a new one, which is then not free
-        async for key in in_slices(tops := sorted(self._below)):
+        async for key in in_slices(tops := sorted(self._below, key=self._outer_and_early_first)):
             if key in self.changes and (self._source_of(key) or self._objects.has_below(key)):
                 await self._place(key)
         async for key in in_slices(tops):
             await self._place(key)
         await self._rename_files(files)
+
+    def _outer_and_early_first(self, key: str) -> tuple[int, int, str]:
+        renamed = self._job.into.get(key)
+        return key.count("/"), self._job.rank[renamed.source] if renamed else 0, key
 
     def _add(self, group: MoveGroup) -> None:
         keys = [key for move in group.moves for key in (move.source, move.key)]

@@ -14,11 +14,12 @@ from unittest import mock
 import pytest
 import trio
 
-from fs.storage.base import HIDDEN
+from fs.storage.base import HIDDEN, Move
 from fs.storage.directory import renames
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
-from fs.storage.intents import INTENTS, finish_intents
+from fs.storage.intents import INTENTS, Intent, finish_intents
+from fs.storage.manifests import write_record
 from fs.syscalls import exchange_names
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
@@ -43,6 +44,8 @@ class SavingHabit:
         self.nodes, self.last = choice((1, 1, 1, 3)), STORED + choice((1, 1, 2, 3))
         self.shards = 1 if kind in ("link", "pointer") else choice((1, 2, 3, 5))
         self.pauses_in_save = KINDS.index(kind) < 6 and choice((False, False, True))
+        self.began_bare = seed % 3 == 1  # the saves up to STORED were made without ckptfs
+        self.is_job = seed % 5 != 4
         vars(self).update(given)
         home, suffix = choice(("", "run/")), choice((".pt", ".xyz"))
         names = choice((("ckpt.tmp", "ckpt", "ckpt.old"), ("next", "last", "prev"), "qaz"))
@@ -142,9 +145,9 @@ def files_in(top):
     return {str(path.relative_to(top)): path.read_bytes()[:1] for path in visible(top)}
 
 
-def play_bare(habit, top):
+def play_bare(habit, top, last=0):
     """The control. Checks that the job resumes after each call, and returns its last files."""
-    for step in range(1, habit.last + 1):
+    for step in range(1, (last or habit.last) + 1):
         for kind, name, *more in habit.calls(step):
             if kind == "write":
                 (top / name).parent.mkdir(parents=True, exist_ok=True)
@@ -201,11 +204,13 @@ def before_changes(top, habit, on_change):
 def play(habit, top, *, calls=-1, then=None):
     """Kills all nodes after some *calls* of the last switch, and runs *then*. Returns the states of the directory."""
     top.mkdir()
-    states = []
+    states, first = [], 1 + STORED * habit.began_bare
+    if habit.began_bare:
+        play_bare(habit, top, STORED)
 
     async def story(cluster):
         cluster.store = DirectoryStore(str(top), use_xattrs=habit.has_xattrs)
-        cluster.is_job = cluster.covers_store = True
+        cluster.is_job = cluster.covers_store = habit.is_job
         nodes = [await cluster.add() for _ in range(habit.nodes)]
         process = Process(nodes[-1])
 
@@ -221,7 +226,7 @@ def play(habit, top, *, calls=-1, then=None):
                 raise OSError(errno.EIO, "the node is lost")
 
         with contextlib.ExitStack() as stack:
-            for step in range(1, habit.last + 1):
+            for step in range(first, habit.last + 1):
                 if step == STORED + 1:
                     stack.enter_context(before_changes(top, habit, on_change))
                 try:
@@ -343,6 +348,16 @@ def test_swap_keeps_a_file_that_the_user_has_just_added(tmp_path):
     play(habit, top, then=save_beside_the_user)
     assert (top / habit.places[0] / "notes").read_text() == "mine"
     assert habit.resume(files_in(top)) == {b"9"}
+
+
+def test_directory_returns_if_its_successor_cannot_follow(tmp_path):
+    store, (old, new) = DirectoryStore(str(tmp_path)), (f"{STAGING}{one * 16}/" for one in "01")
+    for key, data in {f"{HIDDEN}/owner": b"", old + "a": b"1", new + "a": b"2"}.items():
+        store.put(key, data, {})
+    moves = Move("last/", old, ("", "a")), Move(new, "last/", ("", "a"))
+    write_record(store, INTENTS + "1.json", Intent.of(moves, (), is_whole=False))
+    finish_intents(store, lambda: None)
+    assert files_in(tmp_path) == {"last/a": b"1"} and not has_remains(tmp_path)
 
 
 @pytest.mark.parametrize("done", [0, 1, 2])
