@@ -89,11 +89,15 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     outlived_ns: _Number = 0
     parts: tuple[str, ...] = ()
     whole_ns: _Number = 0
+    companions: tuple[str, ...] = ()  # only for a warning (fs.keeper.companions)
     begun_ns: _Number = 0  # only in marks (fs.keeper.begun_saves)
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):
             raise ValueError("it names a file of another series")
+        for key in self.companions:
+            if not all(map(is_usable_part, key.split("/"))):
+                raise ValueError(f"{key!r} is no path of a mount")
         for part in self.parts:
             if not (part.endswith("/*") and all(map(is_usable_part, part.split("/")))):
                 raise ValueError(f"{part!r} is no series of a mount")

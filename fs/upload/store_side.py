@@ -33,6 +33,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.batches import in_batches
 from fs.keeper.begun_saves import files_without_weights
 from fs.keeper.book import KeptSeries, directory_of
+from fs.keeper.companions import fixed_companions
 from fs.keeper.habits import MAX_LESSONS
 from fs.keeper.parts import conclude_upload, older_part, parts_of
 from fs.keeper.site import Names
@@ -183,7 +184,7 @@ class SafeStore(StoreTargets):
 
     def _mode_of(self, manifest: Manifest) -> int:
         """Returns the mode of a manifest in a directory. It shows names and texts only to their readers."""
-        named = (*manifest.homes, *map(directory_of, manifest.rotated))
+        named = (*manifest.homes, *map(directory_of, manifest.rotated + manifest.companions))
         paths = {path for key in named for path in paths_above(key) if path}
         texts = [file for file in (*manifest.files, *manifest.pointers) if file.text]
         files: list[SavedFile | ListedFile] = [*texts, *manifest.directories]
@@ -233,6 +234,7 @@ class SafeStore(StoreTargets):
             directories=tuple(map(ListedFile.of, checkpoint.directories)),
             carried=checkpoint.carried,
             habit=checkpoint.habit,
+            companions=fixed_companions(self._book, record),
         )
 
     def _state(self, series: KeptSeries) -> _Written:
@@ -452,6 +454,7 @@ class SafeStore(StoreTargets):
                     parts=(mark or manifest).parts,
                     whole_ns=max(manifest.whole_ns, mark.whole_ns if mark else 0),
                 )
+                series.companion_keys = manifest.companions
                 series.begun_ns = mark.begun_ns if mark else 0
                 for name in series.record.parts:
                     self._book.add(SeriesRecord(name, is_fixed=True, homes=(directory_of(name),)))

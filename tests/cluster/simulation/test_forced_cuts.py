@@ -6,6 +6,7 @@ import pickle
 import pytest
 import trio
 
+from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_last_saves import ALONE
@@ -47,11 +48,7 @@ def without_sweep(tree):
 @pytest.mark.parametrize("lost", mostly_long(["node", "job"], "node"))
 @pytest.mark.parametrize("cause", mostly_long([sweep, full_ram], full_ram))
 @pytest.mark.parametrize("name", SAVES)
-def test_half_a_save_is_undone_in_a_run_without_a_pause(request, name, cause, lost):
-    if (name, lost) == ("two series", "node"):
-        reason = "no manifest ties a fixed name to a numbered checkpoint"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
+def test_half_a_save_is_undone_in_a_run_without_a_pause(name, cause, lost):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
         async with trio.open_nursery() as nursery:
@@ -62,7 +59,13 @@ def test_half_a_save_is_undone_in_a_run_without_a_pause(request, name, cause, lo
             if lost == "job":
                 await job.play(f"!kill {'1:!kill' * (name == 'parts')} 20s")
             nursery.cancel_scope.cancel()
-        found = await tree_of(node if lost == "job" else await replace_node(cluster, node))
+        node = node if lost == "job" else await replace_node(cluster, node)
+        found = await tree_of(node)
+        if (name, lost) == ("two series", "node"):
+            # The store has no older rng.pt, so the half save stays, with a warning.
+            assert "rng.pt is newer than step_3" in str(keeper_warnings(node.parts, ""))
+            assert not node.parts.keeping.notes.recoveries or cause is sweep
+            return
         assert not {
             key for key, _ in without_sweep(found).items() ^ without_sweep(job.wanted).items()
         }
