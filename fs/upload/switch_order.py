@@ -14,13 +14,11 @@ from collections.abc import Callable, Collection, Sequence
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import may_hold_weights
-from fs.metadata.usage import Usage
 from fs.storage.base import Move
 from fs.storage.nested_stores import prefixes_above
 from fs.upload.differences import Difference
 from fs.upload.moves import JobRenames, MoveGroup
 from fs.upload.plan import PathSet, Plan, database_key, is_private_directory, sort_in_pages
-from fs.upload.stages import TINY_BYTES
 
 MAX_WAITS = 32  # for synced files. Each takes the time of a request.
 
@@ -52,13 +50,6 @@ def order_steps(
             return max(at_ns, after_ns), 2, event.number
         if is_private_directory(event.new.attr.mode) or event.key in backups:
             return 0, 0, event.number
-        if (
-            event.is_synced
-            and event.is_output
-            and not event.old
-            and at_ns == event.new.attr.mtime_ns
-        ):
-            at_ns = min(at_ns, event.since_ns)  # a new log, which has not come by a rename
         return at_ns, 0 if may_hold_weights(event.key, event.size) else 2, event.number
 
     first, late = _without_gaps(plan, job)
@@ -73,7 +64,7 @@ def order_steps(
             last.append(found)
         elif database_key(found.key) in keys:
             sidecars.append(found)
-        elif _goes_on(found) and not free_ns(found.key):
+        elif found.is_stepwise and not free_ns(found.key):
             (grown if found.old is None or found.size > found.old.size else edited).append(found)
         else:
             timed.append(found)
@@ -91,15 +82,6 @@ def order_steps(
     waves.append([found for found in sidecars if found not in early])
     waves.append([found for found in plan.uploads if found.key in late])
     return _as_steps(plan._replace(first=first), waves, free_ns)
-
-
-def _goes_on(found: Difference) -> bool:
-    """Returns whether a synced file collects data. A note of the job's progress can be named like a log too."""
-    if found.new is None or not (found.is_output and found.is_synced):
-        return False
-    old, attr = found.old, found.new.attr
-    has_grown = old is not None and old.size < attr.size and attr.ctime_ns == attr.mtime_ns
-    return Usage.OUTPUT in found.new.usage or has_grown or attr.size >= TINY_BYTES
 
 
 def _larger_first(found: Difference) -> int:

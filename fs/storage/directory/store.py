@@ -62,6 +62,7 @@ from fs.storage.directory.shared_logs import SharedLogs, is_mixed
 from fs.storage.directory.shared_syncs import SharedSyncs
 from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
 from fs.storage.directory.updated_files import UpdatedFiles
+from fs.storage.long_tail import LongTail
 from fs.storage.object_metadata import foreign_metadata, is_symlink, parse_metadata
 
 
@@ -246,7 +247,7 @@ class DirectoryStore:
 
     # fs.storage.base.PlainDirectory
 
-    def append(self, key: str, tail: bytes, meta: Meta, expect: str | None) -> str:
+    def append(self, key: str, tail: bytes | LongTail, meta: Meta, expect: str | None) -> str:
         with self._errors("appending to", key):
             self._directories.require(key, expect)
             with self._tree.entry(key) as path:
