@@ -7,6 +7,7 @@ Invariants:
 - Pointers and the files of named checkpoints have their own order (fs.upload.plan). A file that a user asks for, or
   that has no record, never waits.
 - Nothing waits for a file that is never uploaded.
+- Nor does a synced file wait that grows, or lies in a directory apart from the weights: later changes may rely on it.
 - If a rule only delays or skips the weights, results such as scores.json do not wait. Markers and state files do.
 """
 
@@ -86,6 +87,9 @@ class Followers:
         return None
 
     def _decide(self, upload: Difference, weights: Difference) -> UploadDecision | None:
+        is_apart = not weights.key.startswith(upload.key[: upload.key.rfind("/") + 1])
+        if upload.is_synced and upload.size and (is_apart or upload.is_output):
+            return None
         reason = f"it was saved after {weights.key}, which is not uploaded"
         action = self._schedule.decide(weights, self._transfer.now_ns()).action
         if action is UploadAction.UPLOAD:
