@@ -80,7 +80,8 @@ def is_output(file: Conduct) -> bool:
     if age_s < FLUSH_S or (is_fast and file.rest_s < SLOW_SAVE_S):
         return False
     if file.shape is Shape.WHOLE and file.size > file.kept_bytes and not is_part:
-        return True  # h5py has flushed frames.h5
+        # h5py has flushed frames.h5
+        return file.size > file.replaced_bytes or file.busy_s >= SLOW_SAVE_S
     if file.size <= file.replaced_bytes:
         # A restart writes log.lammps anew. Half of state.dat must not replace the whole.
         return file.shape is Shape.TEXT and file.busy_s >= REST_S

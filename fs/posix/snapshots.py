@@ -15,7 +15,7 @@ import contextlib
 import logging
 import math
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -36,6 +36,7 @@ from fs.types import BLOCK_BYTES, Attr, InodeNumber
 log = logging.getLogger("ckptfs.files")
 
 PAUSE_S, EXPIRY_S = 1.0, 60.0
+BETWEEN_COPIES_S = 10.0  # a version may have to wait for a lock of a program that is paused
 MAX_COPIES = 3  # of a file that changes meanwhile; by then a program that syncs has come to a stop
 
 
@@ -51,10 +52,11 @@ class Snapshot(NamedTuple):
 
 @dataclass
 class _Order:
-    """*owners*: the users whose calls wait until *paused_s*; none: all. *files*: those whose calls wait for a copy."""
+    """*owners*: the users who wait until *paused_s*; none: all. *files*: those that wait until *copied_s*."""
 
     expiry_s: float = math.inf
     paused_s: float = -math.inf
+    copied_s: float = -math.inf
     owners: set[int] = field(default_factory=set)
     files: set[bytes] = field(default_factory=set)
     pins: list[Pin] = field(default_factory=list)
@@ -79,7 +81,7 @@ class Snapshots:
             until_s = -math.inf
             for order in self._orders.values():
                 if order.files and self._family_of(ino) in order.files:
-                    until_s = math.inf
+                    until_s = max(until_s, order.copied_s)
                 elif attr.uid in order.owners or not order.owners:
                     until_s = max(until_s, order.paused_s)
             if until_s <= trio.current_time():
@@ -94,6 +96,15 @@ class Snapshots:
     def _resume(self) -> None:
         self._resumed.set()
         self._resumed = trio.Event()
+
+    @contextlib.contextmanager
+    def _copying(self, order: _Order) -> Iterator[None]:
+        order.copied_s = math.inf
+        try:
+            yield
+        finally:
+            order.copied_s = trio.current_time() + BETWEEN_COPIES_S
+            self._resume()
 
     def _renew(self, order_id: int) -> _Order:
         order = self._orders.setdefault(order_id, _Order())
@@ -122,12 +133,13 @@ class Snapshots:
         files = [attr for attr in map(self._index.attr_by_number, numbers) if attr and attr.nlink]
         order.owners |= {attr.uid for attr in files}
         order.files, order.expiry_s = {self._family_of(attr.ino) for attr in files}, math.inf
+        order.copied_s = trio.current_time() + BETWEEN_COPIES_S
         self._resume()
         try:
             for attr in files:
                 number, file = self._index.node_ids.ino(attr.ino), self._written.of(attr)
                 file.is_edited |= number in edited
-                if (pin := await self._take(attr.ino, number)) is not None:
+                if (pin := await self._take(order, attr.ino, number)) is not None:
                     order.pins.append(pin)
                     new = pin.attr
                     taken.append(
@@ -183,7 +195,7 @@ class Snapshots:
         is_journal = database_of(os.fsencode(self._written.key_of(ino)))
         return is_open and file.is_emptied and file.replaced_bytes > 0 and not is_journal
 
-    async def _take(self, ino: int, number: InodeNumber) -> Pin | None:
+    async def _take(self, order: _Order, ino: int, number: InodeNumber) -> Pin | None:
         open_files, pins, pin = self._open_files, self._open_files.pins, None
         try:
             for _ in range(MAX_COPIES):
@@ -197,11 +209,17 @@ class Snapshots:
                     return known.share()
                 if (pin := pins.pin(attr, has_writers=False)) is None:
                     return None
-                if not await self._needs_copy(attr) or not await self._copy(pin):
+                needs_copy = await self._needs_copy(attr)
+                if pin.is_lost:
+                    continue  # a program has opened it again
+                if not needs_copy:
                     break
-                if not open_files.has_unsaved_bytes(attr):
+                with self._copying(order):
+                    pin.is_copy = True  # further opens do not concern it
+                    pin.is_copy = await self._copy(pin)
+                if not (pin.is_copy and open_files.has_unsaved_bytes(attr)):
                     break
-            if pin is None or pin.is_lost:
+            if pin is None or pin.is_lost or (self._is_rewritten(pin.attr) and not pin.is_copy):
                 return None
             pins.add_snapshot(number, pin)
             return pin.share()
@@ -230,7 +248,7 @@ class Snapshots:
             return False
         is_known, only_grows = file.edges is not None, await self._written.only_grows(attr)
         if not open_files.has_writers(attr.ino):  # the pin copies a small file at its next open
-            return not only_grows and attr.size > COPY_BYTES
+            return file.is_reopened and not only_grows and attr.size > COPY_BYTES
         if not only_grows:
             return True
         if open_files.writer_flags(attr.ino) & os.O_APPEND:

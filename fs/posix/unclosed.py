@@ -27,8 +27,13 @@ from fs.types import Attr
 
 log = logging.getLogger("ckptfs.files")
 
-POLL_S = 1.0
+POLL_S, FILES_PER_POLL = 1.0, 500
 LOG_INTERVAL_S = FLUSH_S
+
+
+def poll_s(open_files: OpenFiles) -> float:
+    """Returns the time between two looks at all files that are being written."""
+    return POLL_S * (1 + len(open_files.writing_inodes()) // FILES_PER_POLL)
 
 
 class FileHandles(Protocol):
@@ -70,7 +75,7 @@ class UnclosedFiles:
         """Completes versions until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                await trio.sleep(POLL_S)
+                await trio.sleep(poll_s(self._open_files))
                 try:
                     await self.flush_logs(after_s=LOG_INTERVAL_S)
                     self._flush_missed(nursery)

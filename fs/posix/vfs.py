@@ -774,11 +774,16 @@ class Vfs:
         """Handles close(2) of one descriptor: the contents get a new version if they have changed."""
         if fh & FH_WRITABLE:
             await self._note_usage(fh & FH_INO_MASK, is_sync=False)
-            await self.flush_open(fh & FH_INO_MASK)
+            await self._flush(fh & FH_INO_MASK)
             await self.snapshots.wait_in_sync(fh & FH_INO_MASK)
 
     async def flush_open(self, ino: int) -> None:
-        """Gives the contents of an open file a new version if they have changed."""
+        """Gives the contents of an open file a new version if they have changed, while its program goes on."""
+        if (attr := self.index.attr(ino)) is not None:
+            self._written.before_unasked_version(attr)
+        await self._flush(ino)
+
+    async def _flush(self, ino: int) -> None:
         await self._keep_order(self.index.attr(ino))
         await self._check_written(ino)
         await self._finish_version(ino, mapped=False)

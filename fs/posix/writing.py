@@ -35,7 +35,7 @@ from fs.metadata.database import Index
 from fs.posix.holdings import UNKNOWN, Holdings, holdings_by_process, holdings_of_all
 from fs.posix.leaks import LeakedSaves
 from fs.posix.snapshots import Snapshots
-from fs.posix.unclosed import UnclosedFiles
+from fs.posix.unclosed import UnclosedFiles, poll_s
 from fs.threads import in_slices, run_in_thread
 from fs.types import FH_INO_MASK, FH_WRITABLE
 
@@ -298,7 +298,7 @@ class Writing:
     async def _watch_leaks(self, leaks: LeakedSaves) -> None:
         open_files = self._open_files
         while True:
-            await trio.sleep(POLL_S)
+            await trio.sleep(poll_s(open_files))
             async for ino in in_slices(open_files.writing_inodes()):
                 open_files.notice_heirs(ino)
                 attr, stamp = self._index.attr(ino), open_files.stamp(ino)

@@ -26,7 +26,7 @@ from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import database_of
 from fs.metadata.usage import USAGE_XATTR, Usage, usage_of
-from fs.posix.outputs import FLUSH_S, Conduct, Shape, is_output, is_part_of_save, shape_of
+from fs.posix.outputs import FLUSH_S, REST_S, Conduct, Shape, is_output, is_part_of_save, shape_of
 from fs.storage.checksums import digest, hash_file
 from fs.threads import run_in_thread
 from fs.types import Attr, Op
@@ -48,6 +48,10 @@ class WrittenFile:
     changed_s: float = math.inf
     is_emptied: bool = False  # and has had no version since
     is_edited: bool = False
+    is_reopened: bool = False
+    is_cut: bool = (
+        False  # its version may have only a part of a write(2), whose rest changes no time
+    )
     is_sized: bool = False  # by ftruncate(2), as for a mapping
     first_version: Stamp | None = None
     has_grown: bool = True  # with its last change
@@ -91,6 +95,8 @@ class WrittenFiles:
             self._files[attr.ino] = WrittenFile(stamp)
         file = self.of(attr)
         file.kept_bytes, file.replaced_bytes = attr.size, 0
+        if before is not None and attr.size:
+            file.is_reopened, file.is_edited, file.edges = True, before.is_edited, before.edges
         if len(self._files) > MAX_CLOSED and not self._open_files.is_open(next(iter(self._files))):
             self._files.popitem(last=False)
 
@@ -110,7 +116,9 @@ class WrittenFiles:
 
     async def before_version(self, attr: Attr, *, is_sync: bool) -> None:
         """Records the usage of a file that a program closes or syncs. Raises FsError."""
-        open_files, usage = self._open_files, usage_of(self._index, attr.ino)
+        open_files, recorded = self._open_files, usage_of(self._index, attr.ino)
+        usage = recorded
+        self._mend_cut(attr.ino)
         if is_sync and (attr.ino in self._files or not self._is_stored(attr)):
             usage |= Usage.SYNCED
         if not open_files.has_writers(attr.ino):
@@ -129,6 +137,8 @@ class WrittenFiles:
             file.is_emptied, file.first_version = False, file.first_version or file.stamp
         if file.kept_bytes and file.first_s < math.inf and not is_log_file:
             usage |= Usage.CONTINUED
+        if file.stamp.size and not is_log_file and self.may_have_stores(attr.ino):
+            usage |= Usage.SYNCED
         has_steps = Usage.CONTINUED in usage or file.first_version not in (None, file.stamp)
         has_steps |= is_log_file and 0 < file.kept_bytes < file.stamp.size
         syncs_unseen = may_be_mapped or open_files.writer_flags(attr.ino) & os.O_DSYNC
@@ -136,9 +146,23 @@ class WrittenFiles:
             usage |= Usage.SYNCED | Usage.STEPWISE
         if not is_log_file and (is_sync or open_files.has_unsaved_bytes(attr)):
             file.versions += 1
-            if file.versions > 2 and Usage.OUTPUT not in usage and await self._is_output(attr):
+            goes_on = file.versions > 2 or Usage.CONTINUED in usage
+            if goes_on and Usage.OUTPUT not in usage and await self._is_output(attr):
                 usage |= Usage.OUTPUT
-        await self._record(attr.ino, usage)
+        if usage != recorded:
+            await self._record(attr.ino, usage)
+
+    def before_unasked_version(self, attr: Attr) -> None:
+        """Notes a version for which no program has asked."""
+        file = self.look_at(attr)
+        is_in_place = file.is_edited or file.stamp.size == attr.size
+        is_recent = self._arena.now_ns() - file.stamp.mtime_ns < REST_S * 1e9
+        file.is_cut |= is_in_place and is_recent and file.stamp != (attr.size, attr.mtime_ns)
+
+    def _mend_cut(self, ino: int) -> None:
+        if (file := self._files.get(ino)) is not None and file.is_cut:
+            file.is_cut = False
+            self._open_files.note_change(ino)
 
     def _is_stored(self, attr: Attr) -> bool:
         return self._objects.is_durable(attr.ino, attr.version)
@@ -147,6 +171,7 @@ class WrittenFiles:
         """Looks at an open file that is no log. Returns whether it is an output. Raises OSError."""
         file, now_s = self.look_at(attr), trio.current_time()
         file.hashed_s = file.hashed_s or now_s
+        self._mend_cut(attr.ino)
         if now_s > file.hashed_s + max(FLUSH_S, attr.size / HASHED_BYTES_PER_S):
             await self.find_stores(attr)
         is_array = file.is_sized or self._open_files.was_mapped(attr.ino)

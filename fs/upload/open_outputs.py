@@ -26,6 +26,7 @@ from fs.metadata.logs import upload_interval_ns
 from fs.metadata.sidecars import database_of, sidecars_of
 from fs.metadata.usage import Usage, usage_of
 from fs.policy.series import UploadAction
+from fs.posix.outputs import is_part_of_save
 from fs.posix.snapshots import EXPIRY_S, PAUSE_S, Snapshot
 from fs.storage.base import StoreError
 from fs.threads import for_each
@@ -155,7 +156,7 @@ class OpenOutputs:
         return set()
 
     def _may_go_on(self, key: str) -> bool:
-        if not is_log(key) and self.schedule.place(key)[1] is None:
+        if not is_log(key) and not is_part_of_save(key):
             return not is_aside(key)
         attr = self.transfer.paths.find(key)
         # another node has not published it yet, and may have opened it with O_SYNC
@@ -278,6 +279,8 @@ class CutSnapshots:
 
         self.taken = {}
         await self._on_each(by_source.keys(), take)
+        if self._transfer.remote and any(found.is_recorded for found in self.taken.values()):
+            await self._transfer.remote.catch_up()  # or the next round might upload older versions
 
     def _with_snapshot(self, found: Difference, snapshot: Snapshot) -> Difference:
         assert found.new is not None

@@ -122,7 +122,7 @@ class Scopes:
         writers, savers = self._differences.book.writers, defaultdict[str, set[WriterId]](set)
         for writer in filter(None, map(writers.get, writers.ids())):
             for write in writer.writes[-RECENT:]:
-                if write.is_data:
+                if write.is_data and not write.is_open:
                     savers[self._differences.unit_of(write.key)].add(writer.id)
         return savers
 

@@ -222,7 +222,7 @@ class Staging:
                 continue
             if found.new_names or (now and now.new_names) or is_plain_log(found):
                 continue
-            if found.is_output or (must_precede(found) and series is None):
+            if found.is_output or (must_precede(found) and (series is None or found.is_stepwise)):
                 changes[found.key] = found
             elif must_precede(found) and series and (not is_forced or is_complete(series)):
                 passed.add(series)  # all files of its newer save go, not only the synced ones

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from fs.checkpoints.names import is_log
+from fs.checkpoints.names import is_log, recognise
 from fs.checkpoints.records import may_hold_weights
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -19,7 +19,8 @@ from fs.upload.differences import Difference
 
 def must_precede(found: Difference) -> bool:
     """Returns whether later changes may rely on a file. A checkpoint is ordered by its pointers."""
-    return found.is_synced and found.size > 0 and (found.is_output or not found.checkpoint)
+    goes_on = found.is_output or (found.is_stepwise and recognise(found.key) is None)
+    return found.is_synced and found.size > 0 and (goes_on or not found.checkpoint)
 
 
 def is_plain_log(found: Difference) -> bool:
