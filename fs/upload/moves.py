@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import stat
+from bisect import bisect
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
@@ -25,6 +26,7 @@ from fs.checkpoints.writes import Kind, Write
 from fs.keeper.writers import KnownWriters
 from fs.metadata.object_table import SEPARATOR, StoredObject
 from fs.metadata.paths import paths_above
+from fs.metadata.usage import Usage
 from fs.storage.base import ABSENT, SPARE, Move
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.nested_stores import prefixes_above
@@ -33,6 +35,7 @@ from fs.upload.context import TransferContext
 from fs.upload.differences import Difference, Version
 from fs.upload.plan import PathSet
 
+TICK_NS = 10**7  # of the clock that stamps files
 MAX_DIRECTORIES = 1024  # of one cut; further ones change file by file
 
 
@@ -117,9 +120,11 @@ class MovePlanner:
         self._store = store
         self._arrivals: dict[int, Difference] = {}  # by inode number
         self._below: dict[str, list[str]] = {}  # the changed keys of each arriving directory
+        self._synced: list[tuple[int, str]] = []  # the times and keys of closed files, in order
         self._seen: set[str] = set()
         self._placing: set[str] = set()
         self._vacated: set[str] = set()
+        self._vacating: dict[str, MoveGroup] = {}  # the rename from each directory
         self._moved_ns: dict[str, int] = {}  # of all keys in `groups`
         self._above_moved: set[str] = set()
 
@@ -133,6 +138,9 @@ class MovePlanner:
                     self._below[key] = []
                 elif stat.S_ISREG(found.new.attr.mode):
                     files.append(key)
+                if found.is_synced and Usage.OUTPUT not in found.new.usage:
+                    self._synced.append((found.new.attr.ctime_ns, key))
+        self._synced.sort()
         async for key in in_slices(files if self._job.into else ()):
             self._add_returned(self.changes[key])
         async for key in in_slices(self.changes if self._below else ()):
@@ -153,6 +161,10 @@ class MovePlanner:
     def _add(self, group: MoveGroup) -> None:
         keys = [key for move in group.moves for key in (move.source, move.key)]
         at_ns = max([group.at_ns, *(self._moved_ns.get(key, 0) for key in keys)])
+        for key in self._vacating.keys() & keys:
+            # After skipped saves, last/ moves to older/ early. It must stay until its successor is due.
+            self.groups.remove(earlier := self._vacating.pop(key))
+            self._add(earlier._replace(at_ns=at_ns))
         self.groups.append(group._replace(at_ns=at_ns))
         self._moved_ns.update(dict.fromkeys(keys, at_ns))
         self._above_moved.update(top for key in keys for top in prefixes_above(parent_of(key)))
@@ -222,7 +234,7 @@ class MovePlanner:
             if row is None or key in self._below or found.old is None or found.new is None:
                 continue
             attr = self._transfer.index.attr(row.ino)
-            if attr and found.old.mtime_ns < found.new.attr.mtime_ns <= at_ns:
+            if attr and found.old.mtime_ns < found.new.attr.mtime_ns <= at_ns + TICK_NS:
                 self.changes.setdefault(key, found._replace(key=key, old=row, new=Version(attr)))
                 self._below[key] = []
 
@@ -232,12 +244,8 @@ class MovePlanner:
             return
         self._seen.add(key)
         old, is_exchanged = self._objects.get(key), self._job.is_exchanged(key)
-        if (
-            old
-            and (heir := self._arrivals.get(self._number_of(old.ino)))
-            and heir.key != key
-            and not is_exchanged
-        ):
+        heir = self._arrivals.get(self._number_of(old.ino)) if old and not is_exchanged else None
+        if heir and heir.key != key and not self._is_recycled(heir.key):
             self._placing.add(key)
             await self._place(heir.key)  # `mv last prev` comes before `mv tmp last`
             self._placing.remove(key)
@@ -258,14 +266,18 @@ class MovePlanner:
             if replaced is None:
                 return
         at_ns = top.new.attr.ctime_ns
-        at_ns = min(at_ns, renamed.began_ns) if renamed else at_ns
+        if renamed and renamed.ino == self._number_of(top.new.attr.ino):
+            # a later entry has changed its ctime, or else that is the more exact time
+            at_ns = at_ns if 0 <= at_ns - renamed.began_ns < TICK_NS else renamed.began_ns
         contents = self._contents(key)
         if source is not None:
             files = [one.new.attr for one in contents if one.new and not one.is_output]
             files = [attr for attr in files if stat.S_ISREG(attr.mode)]
             unstored = [attr for attr in files if not self._objects.copy_of(attr)]
             # The store has half of tmp/, which the job has completed and then renamed.
-            was_changed = (renamed or old) and any(attr.mtime_ns <= at_ns for attr in unstored)
+            was_changed = (renamed or old) and any(
+                attr.mtime_ns <= max(at_ns, renamed.began_ns if renamed else 0) for attr in unstored
+            )
             stale = (was_changed or is_exchanged) and await self._discardable(
                 source.key, is_swapped=True
             )
@@ -276,8 +288,19 @@ class MovePlanner:
                 self._add(MoveGroup(at_ns, [self._discard(source.key, source.key, stale)]))
             at_ns += not unstored
         elif not (renamed or old):
-            at_ns = min(one.new.attr.ctime_ns for one in contents if one.new)
+            times_ns = [one.new.attr.ctime_ns for one in contents if one.new]
+            at_ns, end_ns = min(times_ns), max(times_ns)
+            synced = self._synced[bisect(self._synced, (at_ns,)) : bisect(self._synced, (end_ns,))]
+            is_interleaved = any(not name.startswith(key) for _, name in synced)
+            if is_interleaved and not top.checkpoint:
+                return  # done/2 must not come with done/1, before data/2
         await self._make_directory(key, at_ns, replaced, renamed.source if renamed else "")
+
+    def _is_recycled(self, key: str) -> bool:
+        """Returns whether the job has overwritten all files of an old directory, and then swapped it in."""
+        files = (one.new.attr for one in self._contents(key) if one.new and one.key[-1] != "/")
+        is_swapped = key in self._job.into and self._objects.has_below(key)
+        return is_swapped and not any(map(self._objects.copy_of, files))
 
     def _contents(self, key: str) -> list[Difference]:
         return [self.changes[name] for name in self._below[key] if self._is_refilled(name)]
@@ -294,6 +317,7 @@ class MovePlanner:
                 return False
         move = Move(source, key, tuple(row.key.removeprefix(source) for row in rows))
         self._add(MoveGroup(at_ns, await self._replacing(move, replaced)))
+        self._vacating[source] = self.groups[-1]
         self._note_rename(source, key, rows)
         return True
 
@@ -331,11 +355,14 @@ class MovePlanner:
 
     async def _make_way(self, name: str, key: str, at_ns: int) -> bool:
         """Returns whether the directory *key* can have another name for a moment."""
-        if not name or name.startswith(key) or key.startswith(name) or self._is_refilled(name):
+        if not name or name.startswith(key) or key.startswith(name):
             return False
         if parent_of(name) != parent_of(key) and not await self._store.ino_of(parent_of(name)):
             return False
-        if name in self.changes and (rows := await self._discardable(name, is_swapped=True)):
+        is_stale = name in self.changes and not any(
+            self._is_refilled(row.key) for row in self._objects.below(name)
+        )
+        if is_stale and (rows := await self._discardable(name, is_swapped=True)):
             self._add(MoveGroup(at_ns, [self._discard(name, name, rows)]))
         return await self._is_free(name)
 
@@ -356,7 +383,7 @@ class MovePlanner:
 
     async def _discardable(self, key: str, *, is_swapped: bool) -> list[StoredObject] | None:
         """Returns the objects of a directory, if all of them can go at once."""
-        if not self._may_hide or self._is_moved(key) or self._objects.get(key) is None:
+        if not self._may_hide or self._is_moved(key) or not self._objects.has_below(key):
             return None
         rows = list(self._objects.below(key))
         await self._add_linked(key, rows)
@@ -468,9 +495,10 @@ class MovePlanner:
             ):
                 at_ns = min(renamed.began_ns, found.new.attr.ctime_ns)
                 heads.append((found, found.old, renamed.key, at_ns))
-        async for found, old, name, at_ns in in_slices(heads if len(heads) > 1 else ()):
+        at_ns = min((head[-1] for head in heads), default=0)
+        async for found, old, name, _ in in_slices(heads if len(heads) > 1 else ()):
             if not self._is_refilled(name):
-                await self._rename_file(old, name, at_ns, heads[0][-1])
+                await self._rename_file(old, name, at_ns, at_ns)
             elif await self._store.has_exactly(old.key, [old]):
                 self._add(MoveGroup(at_ns, [], found))
         self.backups = {

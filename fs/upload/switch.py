@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
+from fs.checkpoints.names import is_log
 from fs.checkpoints.records import SMALL_BYTES, may_hold_weights, replace, series_id
 from fs.keeper.book import KeptSeries
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
@@ -418,10 +419,13 @@ class Switch:
                 continue
             changes += map(self._deletion, step.first)
             async for found in in_slices(step.uploads):
-                if not _is_of_intent(found):
+                # Slurm may add to a log, and the next owner would take that for a user's change
+                if not found.has_new_contents or (_may_be_lost(found) and is_log(found.key)):
                     continue
                 if (change := await self._creation(found)) is not None:
                     changes.append(change)
+                elif _may_be_lost(found):
+                    continue
                 elif found.is_output and not moves:
                     early = number  # the next owner could not go on behind it
                 else:
@@ -490,7 +494,7 @@ class Switch:
             lines, digests = await self._round.new_lines(found.key, found.new, offset)
             return replace(change, meta=metadata_of(attr, digests), data=lines.tail, offset=offset)
         is_read = not is_file or not attr.size or found.new.text or self._round.has_read(found.key)
-        if is_read or (found.is_synced and self._has_room(attr.size)):
+        if is_read or ((found.is_synced or found.is_output) and self._has_room(attr.size)):
             data, meta, _ = await self._small(found)
             return replace(change, meta=meta, data=data)
         return None
@@ -503,19 +507,22 @@ class Switch:
         return True
 
 
-def _is_of_intent(found: Difference) -> bool:
-    """Lines that the job has not synced may be lost."""
-    return found.has_new_contents and (found.is_synced or not found.is_output)
+def _may_be_lost(found: Difference) -> bool:
+    """Returns whether a cut can do without the new bytes of a file, which the job has not synced."""
+    return found.is_output and not found.is_synced
 
 
 def _needs_intent(moves: int, plans: list[Plan], later: int) -> bool:
     """Returns whether a kill between two requests could leave a part of a save, or a change without synced bytes."""
     uploads = (found for plan in plans for found in plan.uploads)
-    files = [found for found in uploads if _is_of_intent(found) and not found.key.endswith("/")]
+    files = [found for found in uploads if found.has_new_contents and not found.key.endswith("/")]
+    files = [found for found in files if found.is_synced or not is_log(found.key)]
     deleted = sum(
         not one.key.startswith(SPARE) for plan in plans for one in (*plan.first, *plan.last)
     )
     is_save = moves or any(
-        one.old or one.is_synced or may_hold_weights(one.key, one.size) for one in files
+        one.old or one.is_synced or may_hold_weights(one.key, one.size)
+        for one in files
+        if not _may_be_lost(one)
     )
     return bool(is_save) and 1 < moves + len(files) + deleted + later <= MAX_CHANGES
