@@ -17,14 +17,11 @@ from __future__ import annotations
 import errno
 import io
 import os
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence, Sized
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol, cast
+from typing import NamedTuple, Protocol, cast
 
 from fs.errors import CkptfsError
-
-if TYPE_CHECKING:
-    from fs.storage.long_tail import LongTail
 
 # Keys below this name belong to the store itself. No file can have them, and only a listing of a prefix below it
 # shows them.
@@ -368,8 +365,11 @@ class PlainDirectory(Protocol):
         """Returns whether a file is another user's, who does not let this one change it."""
         ...
 
-    def append(self, key: str, tail: bytes | LongTail, meta: Meta, expect: str | None) -> str:
-        """Extends a file in place, if it has the checksums in *meta* then. Returns its ETag. Raises CannotAppend."""
+    def append(self, key: str, tail: Sized, meta: Meta, expect: str | None) -> str:
+        """Extends a file in place, if it has the checksums in *meta* then. Returns its ETag. Raises CannotAppend.
+
+        *tail*: bytes, or a LongTail (fs.storage.long_tail).
+        """
         ...
 
     def add_lines(self, key: str, lines: NewLines, etag: str) -> None:

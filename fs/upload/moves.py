@@ -31,6 +31,7 @@ from fs.storage.base import ABSENT, SPARE, Move
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices
+from fs.types import InodeNumber
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference, Version
 from fs.upload.plan import PathSet
@@ -118,9 +119,10 @@ class MovePlanner:
         self._number_of = transfer.index.node_ids.ino
         self._job = job
         self._store = store
-        self._arrivals: dict[int, Difference] = {}  # by inode number
+        self._arrivals: dict[InodeNumber, Difference] = {}
         self._below: dict[str, list[str]] = {}  # the changed keys of each arriving directory
         self._synced: list[tuple[int, str]] = []  # the times and keys of closed files, in order
+        self._former: dict[str, list[int]] = {}  # node ids that a directory has had
         self._seen: set[str] = set()
         self._placing: set[str] = set()
         self._vacated: set[str] = set()
@@ -146,6 +148,8 @@ class MovePlanner:
         async for key in in_slices(self.changes if self._below else ()):
             for top in self._below.keys() & prefixes_above(key):
                 self._below[top].append(key)
+        for key in sorted(self._below.keys() & self._job.into.keys()):
+            self._recognize(key)
         # a directory can be renamed into a new one, which is then not free
         async for key in in_slices(tops := sorted(self._below, key=self._outer_and_early_first)):
             if key in self.changes and (self._source_of(key) or self._objects.has_below(key)):
@@ -191,6 +195,7 @@ class MovePlanner:
         attr, nodes = found.new.attr, [found.new.attr.ino]
         if key.endswith("/"):  # in a cluster, its rename has given it another node id
             nodes += self._transfer.index.node_ids.older(self._number_of(attr.ino))
+            nodes += self._former.get(key, ())
         for row in (row for node in nodes for row in self._objects.of(node) if row.key != key):
             is_source = row.version == attr.version and not row.key.startswith(SPARE)
             if is_source and self._is_leaving(row) and not self._is_moved(row.key):
@@ -237,6 +242,18 @@ class MovePlanner:
             if attr and found.old.mtime_ns < found.new.attr.mtime_ns <= at_ns + TICK_NS:
                 self.changes.setdefault(key, found._replace(key=key, old=row, new=Version(attr)))
                 self._below[key] = []
+
+    def _recognize(self, key: str) -> None:
+        """Finds a directory by one of its files. After two renames, a cluster has forgotten its stored node id."""
+        files = (name for name in self._below[key] if not name.endswith("/"))
+        name = next(files, "") if self._transfer.remote and not self._source_of(key) else ""
+        if (file := self._source_of(name)) is None:
+            return
+        top = file.key.removesuffix(name.removeprefix(key))
+        old = self.changes[top].old if top in self.changes and top.endswith("/") else None
+        if old and top in self._job.out_of and self._number_of(old.ino) not in self._arrivals:
+            self._arrivals[self._number_of(old.ino)] = self.changes[key]
+            self._former[key] = [old.ino]
 
     async def _place(self, key: str) -> None:
         """Plans how a directory of the cut gets its name. Without a plan, it changes file by file."""
@@ -357,6 +374,14 @@ class MovePlanner:
         """Returns whether the directory *key* can have another name for a moment."""
         if not name or name.startswith(key) or key.startswith(name):
             return False
+        row = self._objects.get(name)
+        if name in self._vacating or (
+            row
+            and name in self._job.into
+            and name not in self._vacated
+            and self._number_of(row.ino) in self._arrivals
+        ):
+            return False  # it is a link of a chain, such as last/ before prev/
         if parent_of(name) != parent_of(key) and not await self._store.ino_of(parent_of(name)):
             return False
         is_stale = name in self.changes and not any(

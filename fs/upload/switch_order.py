@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import may_hold_weights
+from fs.metadata.usage import Usage
 from fs.storage.base import Move
 from fs.storage.nested_stores import prefixes_above
 from fs.upload.differences import Difference
@@ -50,6 +51,7 @@ def order_steps(
             return max(at_ns, after_ns), 2, event.number
         if is_private_directory(event.new.attr.mode) or event.key in backups:
             return 0, 0, event.number
+        at_ns = min(at_ns, event.since_ns) if event.is_stepwise else at_ns
         return at_ns, 0 if may_hold_weights(event.key, event.size) else 2, event.number
 
     first, late = _without_gaps(plan, job)
@@ -64,13 +66,14 @@ def order_steps(
             last.append(found)
         elif database_key(found.key) in keys:
             sidecars.append(found)
-        elif found.is_stepwise and not free_ns(found.key):
+        elif found.is_stepwise and not _is_written_once(found) and not free_ns(found.key):
             (grown if found.old is None or found.size > found.old.size else edited).append(found)
         else:
             timed.append(found)
     hiding = {top for found in (*grown, *edited) for top in prefixes_above(found.key)}
     private = [found for found in timed if found.key in hiding]
-    events = sort_in_pages([*groups, *(one for one in timed if one.key not in hiding)], time_of)
+    events: list[_Event] = [*groups, *(one for one in timed if one.key not in hiding)]
+    events = sort_in_pages(events, time_of)
     # Which of two outputs tells the progress of the other is unknown. That one is usually the smaller.
     outputs = [*sorted(grown, key=_larger_first), *sorted(edited, key=_larger_first)]
     waves: list[Sequence[_Event]] = [private]
@@ -82,6 +85,12 @@ def order_steps(
     waves.append([found for found in sidecars if found not in early])
     waves.append([found for found in plan.uploads if found.key in late])
     return _as_steps(plan._replace(first=first), waves, free_ns)
+
+
+def _is_written_once(found: Difference) -> bool:
+    """Returns whether a file is new, and was closed after one go. Changes before it cannot rely on it."""
+    usage = found.new.usage if found.new else Usage.NONE
+    return found.old is None and not usage & (Usage.OUTPUT | Usage.CONTINUED)
 
 
 def _larger_first(found: Difference) -> int:
@@ -99,7 +108,7 @@ def _without_gaps(plan: Plan, job: JobRenames) -> tuple[list[Difference], set[st
 
     A job that replaces its pointer by a rename starts from nothing if that is missing.
     """
-    first, late = [], set()
+    first, late = [], set[str]()
     for pointer in plan.first:
         if not (pointer.new and pointer.old_names and job.is_replaced(pointer.key)):
             first.append(pointer)

@@ -169,6 +169,8 @@ async def make_call(process, habit, kind, name, *more):
         places = await calls._place(name), await calls._place(*more)
         await calls._vfs.rename(*places, RENAME_EXCHANGE, ROOT)
 
+    if kind in ("rename", "exchange"):
+        await process.node.stat(*more)  # as the kernel does
     if kind == "write":
         await (process.write_and_sync if habit.syncs else process.write)(name, *more)
     elif kind == "exchange":
