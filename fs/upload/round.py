@@ -48,7 +48,6 @@ from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
 from fs.upload.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
 from fs.upload.staging import BEING_WRITTEN, LOOK_S, LOST, RETRY_S, RoundOwner, Staging
 from fs.upload.switch import Switch
-from fs.upload.synced_order import is_side_file
 
 BUSY_LOOK_S = 0.1  # between two looks at a save of many files, which shares the event loop
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
@@ -373,7 +372,7 @@ class Round(Staging):
         try:
             await self._put(found)
         except KeyRefused:
-            if not is_side_file(found) or may_hold_weights(found.key, found.size):
+            if found.key not in self._side_files or may_hold_weights(found.key, found.size):
                 raise
             if self._named.overlaps(found.key):
                 raise

@@ -61,8 +61,8 @@ from fs.upload.synced_order import (
     deletions_behind,
     held_behind,
     is_plain_log,
-    is_side_file,
     must_precede,
+    side_files,
 )
 
 RETRY_S = 0.1
@@ -134,7 +134,7 @@ class Staging:
         self._open = CutSnapshots(publisher.outputs, unit)
         self._texts: set[str] = set()  # files of other nodes that were read as pointers
         self._missing: list[Difference] = []  # synced files that the snapshot lacks
-        self._side_files: list[str] = []
+        self._side_files: set[str] = set()
         self._is_exact = False  # the snapshot is a cut with a new save, and was not forced
         self._running: frozenset[str] = frozenset()  # checkpoints that it leaves out
         self._staged: set[str] = set()
@@ -167,9 +167,9 @@ class Staging:
         lost = await self._read_pointers(changes)
         self._note_lost(lost)
         held = self._with_outputs(await publisher.decide(self._unit, changes)) | lost
+        self._side_files = await run_in_thread(side_files, changes.values())
         async for found in in_slices(changes.values()):
-            if is_side_file(found):
-                self._side_files.append(found.key)
+            if found.key in self._side_files:
                 is_weights = may_hold_weights(found.key, found.size)
                 self._transfer.caller.giving_way_s[found.key] = SPACE_S * is_weights
             if any(map(beside.overlaps, found.new_names)):
@@ -293,11 +293,12 @@ class Staging:
             changes[key] for key in caller.troubles if key in changes and caller.refusal(key)
         ]
         held: dict[str, UploadDecision] = {}
-        missing = [*self._missing, *filter(must_precede, refused)]
+        needed = (found for found in refused if found.key not in self._side_files)
+        missing = [*self._missing, *filter(must_precede, needed)]
         missing.sort(key=lambda found: -found.since_ns)
         for first in {found.new.attr.uid: found for found in missing if found.new}.values():
             held |= held_behind(first, changes.values())
-        if unfit := [one for one in refused if one.size and is_side_file(one)]:
+        if unfit := [one for one in refused if one.size and one.key in self._side_files]:
             has_name = self._transfer.paths.keys
             gone = (one for one in changes.values() if one.old and not one.new)
             deleted = (one for one in gone if one.old and not has_name(one.old.ino))

@@ -2,19 +2,21 @@
 
 Invariants:
 - No later change of its owner passes a synced file, except new lines of a log that is not synced: they may say why.
-- Any other file holds up only what belongs to it. Later deletions wait too: without ckptfs,
+- A refused *side file*, such as a plot, holds up only what belongs to it. Later deletions wait too: without ckptfs,
   `gzip` would have failed and left the original.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
-from fs.checkpoints.names import is_log, recognise
-from fs.checkpoints.records import may_hold_weights
+from fs.checkpoints.completeness import role_of
+from fs.checkpoints.names import has_weights_suffix, is_log, recognise
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.upload.differences import Difference
+
+_FOR_PEOPLE = ".png", ".jpg", ".jpeg", ".gif", ".svg", ".pdf", ".html", ".mp4"
 
 
 def must_precede(found: Difference) -> bool:
@@ -28,12 +30,24 @@ def is_plain_log(found: Difference) -> bool:
     return found.has_new_contents and is_log(found.key) and not found.is_synced
 
 
-def is_side_file(found: Difference) -> bool:
-    """Returns whether a cut without this file is no mixture of two saves."""
-    if found.checkpoint or found.is_synced or found.new_names or found.key.endswith("/"):
-        return False
-    is_report = not may_hold_weights(found.key, 1 << 40) and not found.key.endswith(".json")
-    return found.has_new_contents and (found.old is None or found.is_output or is_report)
+def side_files(changes: Collection[Difference]) -> set[str]:
+    """Returns the keys without which a cut goes on if the store refuses them."""
+    written = [one for one in changes if one.has_new_contents and not one.key.endswith("/")]
+    saved = {
+        role_of(one.key) for one in written if has_weights_suffix(one.key) and not one.is_output
+    }
+    keys = set()
+    for found in written:
+        if found.checkpoint or found.new_names or found.is_stepwise:
+            continue
+        is_report = found.key.lower().endswith(_FOR_PEOPLE)
+        if not (found.old is None or found.is_output or is_report):
+            continue  # the store would have files of two saves
+        # A synced export holds up no checkpoint, but batch_7.npy holds up progress.json.
+        is_beside_save = len(saved) > (role_of(found.key) in saved)
+        if not found.is_synced or is_beside_save or is_report:
+            keys.add(found.key)
+    return keys
 
 
 def held_behind(missing: Difference, changes: Iterable[Difference]) -> dict[str, UploadDecision]:

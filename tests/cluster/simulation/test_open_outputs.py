@@ -205,7 +205,8 @@ def test_a_side_file_holds_up_no_checkpoint(tmp_path, nodes, error, size):
         await job.process.remove("table.dat")
         for step in 1, 2:
             for number in range(5):
-                await job.process.write(f"side/{step}-{number}.png", noise(9000))
+                write = job.process.write_and_sync if number % 2 else job.process.write
+                await write(f"side/{step}-{number}.png", noise(9000))
             await job.save(step)
             await job.sleep(20)
             assert job.stored("latest") == b"step_%d" % step
