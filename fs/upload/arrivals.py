@@ -217,7 +217,7 @@ class Arrivals:
         """Returns whether a key is a part of a database of which the job has a version of its own."""
         if self._updates is None or (file := self._updates.find(key)) is None:
             return False
-        if self._updates.fork_of(key):  # the store may not have all of the fork yet
+        if self._updates.fork_of(file.key):  # the store may not have all of the fork yet
             return row is None or belongs_to_fork(file.key, key, row.etag)
         parts = {file.key + suffix for suffix in SUFFIXES if suffix != LOCK}
         return key in parts and any(map(self._publisher.differences.is_changing, parts))

@@ -161,8 +161,11 @@ class GuardedChange:
         self.attempts += 1
         updates, key = updates_of(store), self._key
         file = updates.find(key) if updates else None
-        if updates is None or file is None or key == file.key + LOCK:
+        if updates is None or file is None:
             return self._send(store, request)
+        if key == file.key + LOCK:  # the other program's lock stays
+            yields = not self._deletes and (self._is_link or updates.fork_of(file.key))
+            return self._send(store, request, partial(updates.fork, key) if yields else None)
         is_commit = self._is_saved or (self._deletes and key != file.key)
         if not (is_commit and updates.counts(file, self._old.mtime_ns if self._old else 0)):
             return self._send(store, request)

@@ -34,7 +34,7 @@ class _Read(NamedTuple):
     size: int
 
 
-class _Told(NamedTuple):
+class _Announced(NamedTuple):
     at_s: float
     is_certain: bool
 
@@ -46,7 +46,7 @@ class StoreUpdates:
         self._core = core
         self._coordinator = coordinator
         self._reads: OrderedDict[str, _Read] = OrderedDict()
-        self._told: OrderedDict[str, _Told] = OrderedDict()
+        self._told: OrderedDict[str, _Announced] = OrderedDict()
         self.databases: deque[str] = deque(maxlen=MAX_DATABASES)  # also if their open has failed
 
     def is_updated(self, ino: int) -> bool:
@@ -127,7 +127,7 @@ class StoreUpdates:
         ):
             return  # later it is repeated, because another node may publish by then
         self._told.pop(key, None)
-        self._told[key] = _Told(now_s, is_certain)
+        self._told[key] = _Announced(now_s, is_certain)
         if len(self._told) > MAX_FILES:
             self._told.popitem(last=False)
         request = CompareRequest([], updated=key, is_certain=is_certain, base=base)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 _FLAGS = re.compile(rb"flags:\s+(\d+)")
 
 
-class WrittenFile(NamedTuple):
+class WritableDescriptor(NamedTuple):
     """*link*: the descriptor in /proc. *path*: the file's name, or its last one."""
 
     link: str
@@ -20,7 +20,7 @@ class WrittenFile(NamedTuple):
     flags: int
 
 
-def written_files(pids: Iterable[str], top: str) -> Iterator[WrittenFile]:
+def written_files(pids: Iterable[str], top: str) -> Iterator[WritableDescriptor]:
     """Yields those at or below the real path *top*."""
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -30,4 +30,4 @@ def written_files(pids: Iterable[str], top: str) -> Iterator[WrittenFile]:
                     if f"{path}/".startswith(f"{top}/"):
                         flags = _FLAGS.search(Path(f"/proc/{pid}/fdinfo/{fd}").read_bytes())
                         if flags and int(flags[1], 8) & os.O_ACCMODE:
-                            yield WrittenFile(link, path, int(flags[1], 8))
+                            yield WritableDescriptor(link, path, int(flags[1], 8))

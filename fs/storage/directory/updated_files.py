@@ -6,6 +6,7 @@ store uses a hidden one for the key.
 
 Invariants:
 - A database and its sidecars are forked together, under names that fit each other.
+- Its lock file is forked only when both sides have one. Until then, the job's unlock must reach the other program.
 - A fork lasts as long as this process, and its names are never used again.
 """
 
@@ -95,7 +96,7 @@ class UpdatedFiles:
 
     def fork(self, key: str) -> None:
         name = b".%s.conflict-%s" % (last_name(key)[:NAME_BYTES], secrets.token_hex(8).encode())
-        for suffix in SUFFIXES:
+        for suffix in set(SUFFIXES) - {LOCK}:
             self._tree.forks.setdefault(key + suffix, name + suffix.encode())
 
     def fork_of(self, key: str) -> str:

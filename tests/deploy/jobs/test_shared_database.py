@@ -230,3 +230,21 @@ def test_fork_does_not_wait_for_a_sidecar_of_the_other_program(site):
     site.flag("go")
     assert "not uploaded" not in failure_of(tasks)
     assert (site.store / "study-shm").read_text() == "index\n"
+
+
+@long
+def test_lock_of_each_side_ends_only_with_its_owner(site):
+    bare(site.store, "echo first > journal")
+    program = """
+os.symlink("job", "journal.lock"); stored()
+with open("journal", "a") as file: pause("ready", "go"); count(file)
+stored(); os.unlink("journal.lock"); stored(); pause("unlocked", "again")
+os.symlink("job", "journal.lock"); stored(); os.unlink("journal.lock")"""
+    tasks = start_on(site, "a", python(site, program))
+    bare(site.store, "echo other >> journal")
+    site.flag("go")
+    tasks[0].until_printed("unlocked")
+    (lock := site.store / "journal.lock").symlink_to("other")
+    site.flag("again")
+    failure_of(tasks)
+    assert os.readlink(lock) == "other"
