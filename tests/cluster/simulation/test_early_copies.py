@@ -26,10 +26,10 @@ def received_bytes(node):
     return node.parts.cluster.names.peers.received_bytes
 
 
-async def begin(cluster):
+async def begin(cluster, name="model"):
     """Returns a writer, the holder of its early copy, and the open file."""
     holder, writer = await cluster.add(), await cluster.add()
-    writer.append(fh := await writer.open("model"), DATA)
+    writer.append(fh := await writer.open(name), DATA)
     await cluster.until(lambda: early_bytes(holder) == EARLY_BYTES)
     return writer, holder, fh
 
@@ -118,13 +118,14 @@ def test_an_early_copy_is_no_replica():
 @pytest.mark.parametrize("end", ["delete", "truncate", "kill", "power_off", "freeze"])
 def test_an_early_copy_ends_with_its_file_or_its_writer(end):
     async def story(cluster):
-        writer, holder, _ = await begin(cluster)
+        # an open file that is no part of a save would get a version, and so a replica
+        writer, holder, _ = await begin(cluster, "model.pt")
         await cluster.sleep(3 * EXPIRY_S)
         assert early_bytes(holder) == EARLY_BYTES, "a writer may pause"
         if end == "delete":
-            await writer.remove("model")
+            await writer.remove("model.pt")
         elif end == "truncate":
-            await writer.truncate("model", 0)
+            await writer.truncate("model.pt", 0)
         else:
             getattr(writer, end)()
         with trio.fail_after(2 if end in ("delete", "truncate") else EXPIRY_S + 2):

@@ -11,7 +11,8 @@ from tests.support.virtual.cluster import ARENA_BYTES, LEASE_S, run
 pytestmark = pytest.mark.slow
 
 DATA = bytes(70_000)
-SAFE, PLAIN = "run/step_1/w.bin", "notes"
+# Not at the top, which a new node lists: a copy whose name it knows stays as a cached file.
+SAFE, PLAIN = "run/step_1/w.bin", "other/notes"
 
 
 async def start(cluster, count):
