@@ -191,6 +191,8 @@ class SyncOrder:
             return None
         if record.writer != self._me.arena or self._metadata.is_offline:
             return None
+        if len(self._locations.arenas()) < 2:
+            return None  # the status says that the cluster is too small
         is_safe = self._locations.is_uploaded(ino, record.version)
         return None if is_safe or not self._locations.replicas_of(ino) else record
 
@@ -253,7 +255,7 @@ class SyncOrder:
         """Asks each holder for a copy. Returns those that have failed. Raises OSError."""
         holders = self._holders(record)
         if not holders:
-            if len(record.holders) < 2 <= len(self._locations.arenas()):
+            if len(record.holders) < 2:
                 self._warn(ino, "no other node takes a copy; give the nodes more memory")
             return []
         known, file.pieces = file.pieces, None
