@@ -239,3 +239,17 @@ def test_no_lost_file_is_emptied_because_of_its_name():
         assert raised.value.errno == errno.EIO
 
     run(story)
+
+
+@pytest.mark.xfail(strict=True, reason="it may be a shard, so nothing waits; its loss gives EIO")
+def test_a_large_file_that_is_synced_once_and_closed_survives():
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = await SyncedFile(writer, "result").begin(NEW)
+        await file.sync()
+        await file.calls.close(0)
+        await writer.makedirs("run/done")
+        await lose(cluster, writer)
+        assert await file.is_on(other)
+
+    run(story, bytes_per_s=SLOW)
