@@ -159,7 +159,19 @@ class SyncOrder:
         if ino == changed or attr is None or not attr.nlink or uid not in (0, attr.uid):
             return False
         # the ranks of a save do not wait for each other
-        return not (self._is_named_like_a_save(ino) and self._is_named_like_a_save(changed))
+        return self._saves_of(ino).isdisjoint(self._saves_of(changed))
+
+    def _saves_of(self, ino: int) -> set[str]:
+        """Returns the numbered checkpoints of a file that may be part of a save, or else its directories."""
+        flags, saves = self._open_files.writer_flags(ino), set[str]()
+        if flags & os.O_APPEND or Usage.OUTPUT in usage_of(self._inodes.index, ino):
+            return saves
+        for key in self._paths.current_keys(ino):
+            if (group := self._grouping.place(key)[1]) is not None:
+                saves.add(group.entry)
+            elif not flags & os.O_DSYNC and self._is_named_like_a_save(ino):
+                saves.add(key.rpartition("/")[0])
+        return saves
 
     async def before_change(self, changed: int, uid: int) -> None:
         """Waits for the synced files that have stayed open. *changed*: the file that gets a version or a name."""

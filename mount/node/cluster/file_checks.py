@@ -60,6 +60,9 @@ class FileChecks:
                 await self._vfs.finish_unseen_sync(ino)
             await self._order.wait_copied(ino)
         await self._order.before_change(changed, uid)
+        if self._vfs.open_files.writer_flags(changed) & os.O_DSYNC:  # this may be its close
+            await self._vfs.finish_unseen_sync(changed)
+            await self._order.wait_fsync(changed)
         if is_renamed:
             await self._order.before_rename(changed)
 

@@ -190,6 +190,21 @@ def test_fsync_warns_and_returns_if_no_node_takes_a_copy(fault):
     run(story)
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_no_name_lets_a_change_pass_bytes_with_o_sync(is_closed):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = SyncedFile(writer, "tokens.bin")
+        await file.begin((APPEND if is_closed else NEW) | os.O_SYNC)
+        if is_closed:
+            await file.calls.close(0)
+        await writer.write("run/model.bin", b"1")
+        await lose(cluster, writer)
+        assert await file.is_on(other)
+
+    run(story, bytes_per_s=SLOW)
+
+
 def test_a_synced_database_keeps_its_write_ahead_log():
     async def story(cluster):
         writer, other = await start(cluster)
