@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
 from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.last_save import Decision, Evidence
+from fs.checkpoints.mixtures import are_parts
 from fs.checkpoints.names import is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, WriterId
@@ -34,7 +35,7 @@ def harm_of(decision: Decision, group_of: GroupOf) -> str:
         return f"{change.key} may belong to the save before, and would be undone too"
     if decision.is_loss:
         return ""
-    if change := _staying_opening(decision, files, undone):
+    if change := _staying_opening(decision, files, undone) or _staying_part(decision, undone):
         return f"{change.key} may belong to that save, and would stay"
     if change := _overtaking_change(job.saves, undone):
         return f"its process has changed {change.key} since, and that would stay"
@@ -81,6 +82,13 @@ def _end_of_finished_save(
         if any(one.is_open or (is_torn and one.key == decision.key) for one in (*new, end)):
             continue
         later = [one for one in weights if one.began_ns > end.began_ns]
+        if not later and decision.save.is_committed:
+            later = [
+                one for one in files if one.is_open and one.began_ns > end.ended_ns + SECOND_NS
+            ]
+        is_best = decision.job.is_best(decision.key) and end not in new
+        if not later and is_best:
+            return end
         if not later and decision.evidence is not Evidence.GUESSED:
             continue  # the save lacks its marker, or has a torn small file
         if any(one.writer not in counts for one in later):
@@ -133,6 +141,26 @@ def _staying_opening(decision: Decision, files: list[Write], undone: set[Write])
         if came_first or any(at_ns - one.ended_ns < pauses_ns[one] for one, at_ns in pairs[1:]):
             return own[-1]
     return None
+
+
+def _staying_part(decision: Decision, undone: set[Write]) -> Write | None:
+    """Returns an actor.pt that the same process overwrites before each critic.pt, if a gap has divided their saves."""
+    job, save = decision.job, decision.save
+    own = [one for one in save.large if one in undone and not job.is_best(one.key)]
+    earlier = [other for other in job.saves if other.large and other.began_ns < save.began_ns]
+    if not own or own[0].replaced_ns is None or not earlier or earlier[-1].ending:
+        return None
+    part, role = earlier[-1].large[0], own[0].role
+    if part in undone or part.replaced_ns is None or job.is_best(part.key):
+        return None
+    if role in earlier[-1].kind or part.writer not in {one.writer for one in own}:
+        return None
+    firsts_ns, seconds_ns = _starts_ns(decision, part.role), _starts_ns(decision, role)
+    if len(firsts_ns) != len(seconds_ns) or firsts_ns[0] > seconds_ns[0]:
+        return None
+    # The slots a.pt and b.pt take turns too, but they end alike.
+    has_ending = any(other.ending for other in earlier if role in other.kind)
+    return part if has_ending or are_parts([part, *own]) else None
 
 
 def _undone_ending(

@@ -126,7 +126,7 @@ def _saved_together(
         # lr_1/last.pt and lr_2/last.pt are two runs, and so are seed_1.pt and seed_2.pt.
         return {}
     has_optimizer = [any("optim" in role for role in one.kind) for one in (save, saves[-1])]
-    may_lag = may_lag or sum(has_optimizer) == 1 or _are_parts([*theirs, *save.large])
+    may_lag = may_lag or sum(has_optimizer) == 1 or are_parts([*theirs, *save.large])
     if may_lag or save.kind & saves[-1].kind:
         # model_1.pt or optim.pt may follow model_0.pt late. vit.pt after cnn.pt is another job.
         since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
@@ -142,7 +142,7 @@ def _saved_together(
     return pairs if is_usual and pairs.get(save) is saves[-1] else {}
 
 
-def _are_parts(files: list[Write]) -> bool:
+def are_parts(files: list[Write]) -> bool:
     """Returns whether all files are named like actor.pt and critic.pt."""
     stems = (posixpath.splitext(file.key)[0] for file in files)
     return all(

@@ -9,8 +9,11 @@ Invariants:
 from __future__ import annotations
 
 import posixpath
+import re
+from collections.abc import Callable
 
 from fs.checkpoints.bursts import outlasts_saves
+from fs.checkpoints.last_save import Decision
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix, is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, replace
@@ -19,8 +22,10 @@ from fs.checkpoints.writes import SECOND_NS, Kind
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.site import Names
 from fs.metadata.usage import Usage
+from fs.policy.rules import is_commit
 from fs.threads import in_slices
 
+_MARKER = re.compile(r"done|success|commit|complete|finish|ready|meta|manifest", re.IGNORECASE)
 _WRITTEN_WHOLE = ".pt", ".pth", ".ckpt", ".safetensors"
 
 
@@ -38,7 +43,11 @@ def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
             return True
         # A slow save can look like an output too, but it replaces its predecessor.
         is_new = write.is_open and write.replaced_ns is None and not _may_be_loaded(key)
-        return is_new and Usage.OUTPUT in names.usage_of(file)
+        if not is_new or is_staged(key):
+            return False
+        usage, writes = names.usage_of(file), writer.writes if writer else ()
+        is_alone = all(one.is_open for one in writes if one.role == write.role)
+        return Usage.OUTPUT in usage or (Usage.SYNCED in usage and is_alone)
     usage = names.usage_of(file)
     if Usage.CONTINUED not in usage:
         return write is None and Usage.OUTPUT in usage
@@ -63,7 +72,12 @@ def _is_of_rank(key: str) -> bool:
 
 
 async def sparing_outputs(
-    book: SeriesBook, names: Names, series: KeptSeries, plan: Restoration
+    book: SeriesBook,
+    names: Names,
+    series: KeptSeries,
+    decision: Decision,
+    plan: Restoration,
+    is_lost: Callable[[SavedFile], bool],
 ) -> Restoration | UndoRefusal:
     """Takes the outputs out of a plan. Refuses it if a change that stays may rely on synced bytes that it undoes."""
     outputs, synced = set(), []
@@ -75,8 +89,19 @@ async def sparing_outputs(
             outputs.add(key)
         elif Usage.SYNCED in names.usage_of(now) and not book.writers.was_closed_by_death(now):
             synced.append(now)
+    if any(book.group_of(one.key) or (one.is_data and one.replaced_ns) for one in decision.writes):
+        # frames_4.h5 is finished work beside step_4/, and a line in a log may say so.
+        new = {entry.key for entry in plan.aside}
+        outputs.update(
+            one.key
+            for one in synced
+            if one.key in new and _is_result(book, one) and not is_lost(one)
+        )
+        synced = [file for file in synced if file.key not in outputs]
     if synced and not plan.is_only_lost:
         first = min(synced, key=lambda file: file.mtime_ns)
+        if len(synced) == len(keys) and not any(one.is_data or is_lost(one) for one in synced):
+            return UndoRefusal(f"{first.key} was synced, and no weights have followed it")
         directories = tuple(key for key in keys if key.endswith("/"))
         for key in _changed_since(book, names, series, first):
             if key in outputs or not (key in keys or key.startswith(directories)):
@@ -86,6 +111,16 @@ async def sparing_outputs(
     if not (restored or aside):
         return UndoRefusal("that file is an output, and no part of a save", is_harmless=True)
     return replace(plan, restored=restored, aside=aside)
+
+
+def _is_result(book: SeriesBook, file: SavedFile) -> bool:
+    """Returns False for a new file that may make a job look for the save that is undone."""
+    commit = book.grouping.policy.commit_for([file.key])
+    is_marker = _MARKER.search(posixpath.basename(file.key)) or (
+        commit and is_commit(commit, file.key)
+    )
+    is_part = is_named_like_state(file.key) or without_ranks(file.key) != file.key
+    return file.size > 0 and not (is_marker or is_part)
 
 
 def _changed_since(

@@ -237,7 +237,9 @@ class Recoverer:
                 series, decision, kept_of, self._reviewer.has_copy
             )
             if isinstance(plan, Restoration):
-                plan = await sparing_outputs(self._book, self._names, series, plan)
+                plan = await sparing_outputs(
+                    self._book, self._names, series, decision, plan, self._reviewer.is_lost
+                )
             if isinstance(plan := self._if_allowed(plan), Restoration):
                 return self._with_lost_saves(series, plan)
             refusal = plan

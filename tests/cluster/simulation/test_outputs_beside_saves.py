@@ -75,3 +75,18 @@ def test_synced_bytes_stay_with_a_later_change_that_stays(has_progress):
         assert (await tree_of(node))["run/a.bin"][0] == (4 if has_progress else 3)
 
     run(story, **ALONE)
+
+
+@pytest.mark.parametrize(("name", "stays"), [("frames_#.h5", True), ("done_#.json", False)])
+def test_a_synced_result_stays_without_its_save(name, stays):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        for step in "1234":
+            await job.play(f"8s step_{step}/model.pt")
+            await job._process(0).write_and_sync(key := f"run/{name.replace('#', step)}", b"12")
+            await job.play(f"step_{step}/optim.pt{'...' * (step == '4')}")
+        await job.play("!kill 3s")
+        tree = await tree_of(node)
+        assert "run/step_4/model.pt" not in tree and (key in tree) == stays
+
+    run(story, **ALONE)
