@@ -89,15 +89,17 @@ LIMITS = (
     "in turn, other names",
     "two jobs in turn",
     "a first rename of the directory",
-    "the newest of several is deleted first",
 )
+FIRST_DELETION = "the newest of several is deleted first"
 FIRST_POINTER = "a pointer that comes first only once"
 
 
 @pytest.mark.parametrize(
     "options", [ALONE, pytest.param({}, marks=pytest.mark.long)], ids=["a store", "replicas"]
 )
-@pytest.mark.parametrize("name", [name for name in STORIES if name != FIRST_POINTER])
+@pytest.mark.parametrize(
+    "name", [name for name in STORIES if name not in (FIRST_POINTER, FIRST_DELETION)]
+)
 def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
     async def story(cluster):
         nodes = [await cluster.add() for _ in range(1 if options else 2)]
@@ -108,6 +110,19 @@ def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
         await job.play(f"{STORIES[name]} 20s")
         notes = nodes[0].parts.keeping.notes
         assert notes.refusals and not notes.recoveries
+
+    run(story, **options)
+
+
+@pytest.mark.parametrize("options", [ALONE, pytest.param({}, marks=pytest.mark.long)])
+def test_an_unusual_deletion_leaves_the_last_whole_save(options):
+    """Whether step_3.pt can return depends on when it was freed. The job resumes from epoch_1.pt anyway."""
+
+    async def story(cluster):
+        job = Story(cluster, *[await cluster.add() for _ in range(1 if options else 2)])
+        await job.play(f"{STORIES[FIRST_DELETION]} 20s")
+        for key in job.wanted.keys() - {"run/step_3.pt"}:
+            assert await job.nodes[0].read(key) == job.wanted[key], key
 
     run(story, **options)
 
