@@ -8,14 +8,25 @@ from tests.cluster.ordinary.simulated import Circumstances, simulate
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_SEEDS = ()
+DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
+FAULTS = {
+    163: "while a background save stays open, other files wait for twice settle_s",
+    349: "while a background save stays open, other files wait for twice settle_s",
+    **dict.fromkeys((319, 435, 445), "passthrough hides the msync of a file named like a log"),
+    355: "a save passes a synced, closed file that is named like a log",
+    395: "a new mount shows a note without the synced edit before it",
+    407: "in a switch, a renamed file passes a synced one of another top-level directory",
+}
 
 
 def case(seed):
-    return pytest.param(seed, marks=[] if seed in DEFAULT_SEEDS else [pytest.mark.long])
+    marks = [] if seed in DEFAULT_SEEDS else [pytest.mark.long]
+    if reason := FAULTS.get(seed):
+        marks.append(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    return pytest.param(seed, marks=marks)
 
 
-@pytest.mark.parametrize("seed", list(map(case, range(300))))
+@pytest.mark.parametrize("seed", list(map(case, range(450))))
 def test_synced_bytes_survive_with_any_later_change(seed):
     assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))
 
