@@ -12,10 +12,11 @@ DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
 FAULTS = {
     163: "while a background save stays open, other files wait for twice settle_s",
     349: "while a background save stays open, other files wait for twice settle_s",
-    **dict.fromkeys((319, 435, 445), "passthrough hides the msync of a file named like a log"),
-    355: "a save passes a synced, closed file that is named like a log",
-    395: "a new mount shows a note without the synced edit before it",
-    407: "in a switch, a renamed file passes a synced one of another top-level directory",
+    **dict.fromkeys((319, 445), "passthrough hides the msync of a file named like a log"),
+    355: "an older save is stored without a synced file whose successor must wait",
+    395: "a new mount takes back an edited file of an earlier job with its checkpoint",
+    407: "in a switch, a new directory passes a synced output in another new one",
+    435: "a switch ends without the edit in place of a file that is named like a log",
 }
 
 
