@@ -90,4 +90,6 @@ def is_output(file: Conduct) -> bool:
     if is_part or has_weights_suffix(file.key):
         is_new = not (file.replaced_bytes or file.kept_bytes)
         return file.busy_s >= SLOW_SAVE_S or (is_new and age_s >= patience_s)
+    if file.size <= file.kept_bytes:  # a save in place may only have stalled
+        return age_s >= FLUSH_S + SLOW_SAVE_S
     return not file.replaced_bytes or file.busy_s >= REST_S

@@ -595,6 +595,7 @@ class Vfs:
                 self._cache.fetcher.on_unlink(attr.ino)
 
     def _free(self, ino: int) -> None:
+        self._written.note_closed(ino, is_deleted=True)
         if self.shared is not None:
             self.shared.hold_for_readers(ino)
         if self._cache is not None:
@@ -844,6 +845,7 @@ class Vfs:
             await self._finish_version(ino, mapped=False)
 
     def handle_last_close(self, ino: int) -> None:
+        self._written.note_closed(ino, is_deleted=False)
         self.changes.end(ino)
         attr = self.index.attr(ino)
         if attr is None:

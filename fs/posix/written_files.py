@@ -97,6 +97,13 @@ class WrittenFiles:
         file.kept_bytes, file.replaced_bytes = attr.size, 0
         if before is not None and attr.size:
             file.is_reopened, file.is_edited, file.edges = True, before.is_edited, before.edges
+
+    def note_closed(self, ino: int, *, is_deleted: bool) -> None:
+        """Forgets a file, unless its programs open it again and again."""
+        if (file := self._files.get(ino)) and (
+            is_deleted or not (file.kept_bytes or file.is_edited)
+        ):
+            del self._files[ino]
         if len(self._files) > MAX_CLOSED and not self._open_files.is_open(next(iter(self._files))):
             self._files.popitem(last=False)
 

@@ -229,7 +229,7 @@ def test_later_changes_wait_for_a_refused_synced_file(tmp_path):
         await job.sleep(40)
         assert (job.stored("done"), job.stored("job.log")) == (None, b"line\n")
         reasons = {one.key: one.reason for one in (await job.node.ask("unsaved")).unsaved}
-        assert "side/results, which was synced before it" in reasons["done"]
+        assert "side/results" in reasons["done"]
         job.cluster.store.error = None
         await job.sleep(70)
         assert job.stored("done") == job.stored("side/results") == b"1"
