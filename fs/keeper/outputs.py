@@ -21,7 +21,7 @@ from fs.checkpoints.undo import UndoRefusal
 from fs.checkpoints.writes import SECOND_NS, Kind
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.site import Names
-from fs.metadata.usage import Usage
+from fs.metadata.usage import FileUse
 from fs.policy.rules import is_commit
 from fs.threads import in_slices
 
@@ -47,11 +47,11 @@ def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
             return False
         usage, writes = names.usage_of(file), writer.writes if writer else ()
         is_alone = all(one.is_open for one in writes if one.role == write.role)
-        return Usage.OUTPUT in usage or (Usage.SYNCED in usage and is_alone)
+        return FileUse.OUTPUT in usage or (FileUse.SYNCED in usage and is_alone)
     usage = names.usage_of(file)
-    if Usage.CONTINUED not in usage:
-        return write is None and Usage.OUTPUT in usage
-    if _may_be_loaded(key) and (usage == Usage.CONTINUED or _is_of_rank(key)):
+    if FileUse.CONTINUED not in usage:
+        return write is None and FileUse.OUTPUT in usage
+    if _may_be_loaded(key) and (usage == FileUse.CONTINUED or _is_of_rank(key)):
         return False  # ranks overwrite optim_3.pt in place, and go back together
     if write is None or (writer := book.writers.get(write.writer)) is None:
         return True
@@ -87,7 +87,7 @@ async def sparing_outputs(
             continue
         if is_output(book, names, now):
             outputs.add(key)
-        elif Usage.SYNCED in names.usage_of(now) and not book.writers.was_closed_by_death(now):
+        elif FileUse.SYNCED in names.usage_of(now) and not book.writers.was_closed_by_death(now):
             synced.append(now)
     if any(book.group_of(one.key) or (one.is_data and one.replaced_ns) for one in decision.writes):
         # frames_4.h5 is finished work beside step_4/, and a line in a log may say so.
@@ -135,7 +135,7 @@ def _changed_since(
     }
     for save in series.history.current.values():
         outputs = filter(None, map(names.find, save.listing.outputs))
-        keys.update(file.key for file in outputs if Usage.SYNCED in names.usage_of(file))
+        keys.update(file.key for file in outputs if FileUse.SYNCED in names.usage_of(file))
     files = filter(None, map(names.find, sorted(keys)))
     later = (one for one in files if one.mtime_ns > synced.mtime_ns and not one.key.endswith("/"))
     return [file.key for file in later]

@@ -15,7 +15,7 @@ from fs.checkpoints.records import (
     VersionId,
     WholeSave,
 )
-from fs.metadata.usage import Usage
+from fs.metadata.usage import FileUse
 from fs.types import InodeNumber
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Names(Protocol):
     def names_of(self, ino: InodeNumber) -> list[SavedFile]:
         """Returns an inode under each of its names."""
 
-    def usage_of(self, file: SavedFile) -> Usage:
+    def usage_of(self, file: SavedFile) -> FileUse:
         """Returns how programs have written the current version of a file."""
 
     def known_below(self, ino: InodeNumber) -> list[InodeNumber]:

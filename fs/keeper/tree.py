@@ -22,7 +22,7 @@ from fs.errors import FsError
 from fs.keeper.book import directory_of
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys, paths_above
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.posix.locked_files import overwrite
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import key_part, name_of_part
@@ -76,7 +76,7 @@ class FileTree:
             return []
         return [self._describe(key, attr) for key in self._paths.keys(attr.ino)]
 
-    def usage_of(self, file: SavedFile) -> Usage:
+    def usage_of(self, file: SavedFile) -> FileUse:
         return usage_of(self._index, self._node_ids.node(file.ino))
 
     def known_below(self, ino: InodeNumber) -> list[InodeNumber]:

@@ -14,7 +14,7 @@ from fs.metadata.database import Index
 USAGE_XATTR = b"trusted.ckptfs.usage"
 
 
-class Usage(enum.IntFlag):
+class FileUse(enum.IntFlag):
     """The numbers are stored."""
 
     NONE = 0
@@ -24,13 +24,13 @@ class Usage(enum.IntFlag):
     STEPWISE = 8  # some of its bytes may have been synced long before its last change
 
 
-def usage_of(index: Index, ino: int) -> Usage:
+def usage_of(index: Index, ino: int) -> FileUse:
     return _decode(index.xattr(ino, USAGE_XATTR))
 
 
-def usage_in(xattrs: Mapping[bytes, bytes]) -> Usage:
+def usage_in(xattrs: Mapping[bytes, bytes]) -> FileUse:
     return _decode(xattrs.get(USAGE_XATTR))
 
 
-def _decode(value: bytes | None) -> Usage:
-    return Usage(value[0]) if value else Usage.NONE
+def _decode(value: bytes | None) -> FileUse:
+    return FileUse(value[0]) if value else FileUse.NONE

@@ -16,7 +16,7 @@ from fs.checkpoints.names import has_weights_suffix, recognise
 from fs.checkpoints.pointers import is_tracker
 from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.posix.outputs import REST_S, SLOW_SAVE_S, Shape
 from fs.posix.written_files import WrittenFiles
 from fs.types import Attr
@@ -49,7 +49,7 @@ class LeakedSaves:
         if now_s < max(file.changed_s, file.searched_s) + SLOW_SAVE_S:
             return False
         file.searched_s = now_s
-        if Usage.OUTPUT in usage_of(self._index, ino):
+        if FileUse.OUTPUT in usage_of(self._index, ino):
             return False
         is_saved = has_weights_suffix(key) or recognise(key) is not None
         return is_saved and await self._has_later_marker(ino, file.stamp.mtime_ns)

@@ -67,7 +67,7 @@ def is_output(file: Conduct) -> bool:
     """Returns whether a file that has changed is known to be no part of a running save."""
     patience_s, is_part = PATIENCE_NS / 1e9, is_part_of_save(file.key)
     if file.shape in (Shape.SEALED, Shape.UNSEALED):
-        return False
+        return file.busy_s >= patience_s and not file.replaced_bytes
     if file.busy_s >= patience_s or (file.shape is Shape.DATABASE and not is_part):
         return True
     if file.versions > 2 and file.busy_s >= (SLOW_SAVE_S if is_part else REST_S):
@@ -82,14 +82,15 @@ def is_output(file: Conduct) -> bool:
     if file.shape is Shape.WHOLE and file.size > file.kept_bytes and not is_part:
         # h5py has flushed frames.h5
         return file.size > file.replaced_bytes or file.busy_s >= SLOW_SAVE_S
-    if file.size <= file.replaced_bytes:
+    if file.replaced_bytes and (file.size <= file.replaced_bytes or not file.is_synced):
         # A restart writes log.lammps anew. Half of state.dat must not replace the whole.
-        return file.shape is Shape.TEXT and file.busy_s >= REST_S
+        return file.shape is Shape.TEXT and (file.busy_s >= REST_S or age_s >= patience_s)
     if file.is_synced and not is_part:
         return True
     if is_part or has_weights_suffix(file.key):
         is_new = not (file.replaced_bytes or file.kept_bytes)
-        return file.busy_s >= SLOW_SAVE_S or (is_new and age_s >= patience_s)
+        goes_on = file.busy_s >= SLOW_SAVE_S and (file.is_synced or not is_part)
+        return goes_on or (is_new and age_s >= patience_s)
     if file.size <= file.kept_bytes:  # a save in place may only have stalled
         return age_s >= FLUSH_S + SLOW_SAVE_S
-    return not file.replaced_bytes or file.busy_s >= REST_S
+    return True

@@ -25,7 +25,7 @@ from fs.cache.open_files import OpenFiles
 from fs.cache.pins import COPY_BYTES, Pin
 from fs.metadata.database import Index
 from fs.metadata.sidecars import database_of
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.posix.outputs import REST_S, Shape, is_part_of_save
 from fs.posix.slices import copy_sparse
 from fs.posix.unclosed import FileHandles
@@ -62,7 +62,7 @@ class _Order:
     pins: list[Pin] = field(default_factory=list)
 
 
-class Snapshots:
+class OpenSnapshots:
     """The snapshots of this node. The steps of an order are `pause`, `take`, `keep` and `end`."""
 
     def __init__(
@@ -176,10 +176,10 @@ class Snapshots:
             return False
         usage, is_small = usage_of(self._index, ino), file.stamp.size <= COPY_BYTES
         if ino in open_files.logs:
-            return Usage.SYNCED in usage
-        if Usage.OUTPUT not in usage and is_part_of_save(key):
+            return FileUse.SYNCED in usage
+        if FileUse.OUTPUT not in usage and is_part_of_save(key):
             return False
-        if Usage.SYNCED in usage or (Usage.OUTPUT in usage and is_small):
+        if FileUse.SYNCED in usage or (FileUse.OUTPUT in usage and is_small):
             return True
         is_streamed = file.changed_s > file.first_s + REST_S and not open_files.was_mapped(ino)
         if not (file.stamp.size and written.may_have_stores(ino)) or (is_streamed and not is_small):

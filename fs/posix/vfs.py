@@ -42,7 +42,7 @@ from fs.posix.names import KeyChecks, require_length, require_rename_flags, requ
 from fs.posix.orphans import Orphans
 from fs.posix.shared_memory import may_be_database
 from fs.posix.slices import Step, StepKind
-from fs.posix.snapshots import Snapshots
+from fs.posix.snapshots import OpenSnapshots
 from fs.posix.unclosed import UnclosedFiles
 from fs.posix.writing import Writing
 from fs.posix.written_files import WrittenFiles
@@ -157,7 +157,7 @@ class Vfs:
         self.unclosed = UnclosedFiles(
             index, open_files, written, self, has_copies=cache is not None
         )
-        self.snapshots = Snapshots(index, open_files, written, self)
+        self.snapshots = OpenSnapshots(index, open_files, written, self)
         leaks = None if cache is None else LeakedSaves(index, open_files, catalog, written)
         self.writing = Writing(index, open_files, self, leaks)
         self._orphans = Orphans(index, open_files, fault)

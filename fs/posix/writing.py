@@ -34,7 +34,7 @@ from fs.cache.open_files import OpenFiles, Stamp
 from fs.metadata.database import Index
 from fs.posix.holdings import UNKNOWN, Holdings, holdings_by_process, holdings_of_all
 from fs.posix.leaks import LeakedSaves
-from fs.posix.snapshots import Snapshots
+from fs.posix.snapshots import OpenSnapshots
 from fs.posix.unclosed import UnclosedFiles, poll_s
 from fs.threads import in_slices, run_in_thread
 from fs.types import FH_INO_MASK, FH_WRITABLE
@@ -56,7 +56,7 @@ class Closing(Protocol):
 
     locked_by_writer: set[int]
     unclosed: UnclosedFiles
-    snapshots: Snapshots
+    snapshots: OpenSnapshots
 
     def on_written(self, ino: int) -> None: ...
 

@@ -25,7 +25,7 @@ from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import database_of
-from fs.metadata.usage import USAGE_XATTR, Usage, usage_of
+from fs.metadata.usage import USAGE_XATTR, FileUse, usage_of
 from fs.posix.outputs import FLUSH_S, REST_S, Conduct, Shape, is_output, is_part_of_save, shape_of
 from fs.storage.checksums import digest, hash_file
 from fs.threads import run_in_thread
@@ -127,11 +127,11 @@ class WrittenFiles:
         usage = recorded
         self._mend_cut(attr.ino)
         if is_sync and (attr.ino in self._files or not self._is_stored(attr)):
-            usage |= Usage.SYNCED
+            usage |= FileUse.SYNCED
         if not open_files.has_writers(attr.ino):
             closed = self._files.get(attr.ino)
-            if Usage.SYNCED in usage and closed is not None and closed.kept_bytes:
-                usage |= Usage.STEPWISE
+            if FileUse.SYNCED in usage and closed is not None and closed.kept_bytes:
+                usage |= FileUse.STEPWISE
             await self._record(attr.ino, usage)
             return
         file, is_log_file = self.look_at(attr), attr.ino in open_files.logs
@@ -139,23 +139,23 @@ class WrittenFiles:
         if is_sync and open_files.may_hide_stores(attr.ino):
             _note_change(file)
         if file.is_emptied:
-            usage &= Usage.SYNCED
+            usage &= FileUse.SYNCED
         if file.stamp.size:
             file.is_emptied, file.first_version = False, file.first_version or file.stamp
         if file.kept_bytes and file.first_s < math.inf and not is_log_file:
-            usage |= Usage.CONTINUED
+            usage |= FileUse.CONTINUED
         if file.stamp.size and not is_log_file and self.may_have_stores(attr.ino):
-            usage |= Usage.SYNCED
-        has_steps = Usage.CONTINUED in usage or file.first_version not in (None, file.stamp)
+            usage |= FileUse.SYNCED
+        has_steps = FileUse.CONTINUED in usage or file.first_version not in (None, file.stamp)
         has_steps |= is_log_file and 0 < file.kept_bytes < file.stamp.size
         syncs_unseen = may_be_mapped or open_files.writer_flags(attr.ino) & os.O_DSYNC
-        if syncs_unseen or (has_steps and Usage.SYNCED in usage):
-            usage |= Usage.SYNCED | Usage.STEPWISE
+        if syncs_unseen or (has_steps and FileUse.SYNCED in usage):
+            usage |= FileUse.SYNCED | FileUse.STEPWISE
         if not is_log_file and (is_sync or open_files.has_unsaved_bytes(attr)):
             file.versions += 1
-            goes_on = file.versions > 2 or Usage.CONTINUED in usage
-            if goes_on and Usage.OUTPUT not in usage and await self._is_output(attr):
-                usage |= Usage.OUTPUT
+            goes_on = file.versions > 2 or FileUse.CONTINUED in usage
+            if goes_on and FileUse.OUTPUT not in usage and await self._is_output(attr):
+                usage |= FileUse.OUTPUT
         if usage != recorded:
             await self._record(attr.ino, usage)
 
@@ -184,20 +184,20 @@ class WrittenFiles:
         is_array = file.is_sized or self._open_files.was_mapped(attr.ino)
         if is_array and self.may_have_stores(attr.ino):
             await self.note_synced(attr.ino)
-        was_output = Usage.OUTPUT in usage_of(self._index, attr.ino) and not file.is_emptied
+        was_output = FileUse.OUTPUT in usage_of(self._index, attr.ino) and not file.is_emptied
         if is_known := was_output or await self._is_output(attr):
             await self.only_grows(attr)
             is_known = self._files.get(attr.ino) is file
             file.is_emptied = False
-        usage = usage_of(self._index, attr.ino) & ~Usage.OUTPUT
-        await self._record(attr.ino, usage | Usage.OUTPUT if is_known else usage)
+        usage = usage_of(self._index, attr.ino) & ~FileUse.OUTPUT
+        await self._record(attr.ino, usage | FileUse.OUTPUT if is_known else usage)
         return is_known
 
     async def note_synced(self, ino: int) -> None:
         """Notes that a program can sync a file unseen."""
-        await self._record(ino, usage_of(self._index, ino) | Usage.SYNCED | Usage.STEPWISE)
+        await self._record(ino, usage_of(self._index, ino) | FileUse.SYNCED | FileUse.STEPWISE)
 
-    async def _record(self, ino: int, usage: Usage) -> None:
+    async def _record(self, ino: int, usage: FileUse) -> None:
         attr = self._index.current_attr(ino)
         if attr is None or usage == usage_of(self._index, attr.ino):
             return
@@ -221,7 +221,7 @@ class WrittenFiles:
             return is_output(conduct)
         if not file.versions and conduct.busy_s + rest_s < FLUSH_S:
             return False
-        is_synced = Usage.SYNCED in usage_of(self._index, attr.ino) and bool(
+        is_synced = FileUse.SYNCED in usage_of(self._index, attr.ino) and bool(
             file.versions or self._open_files.writer_flags(attr.ino) & os.O_DSYNC
         )
         return is_output(conduct._replace(shape=await self.shape_of(attr), is_synced=is_synced))
@@ -297,6 +297,7 @@ class WrittenFiles:
             if before:
                 _note_change(file)
                 file.checksum, file.is_edited = digests.whole, True
+                file.is_emptied &= not file.is_sized  # as after an fsync
                 await self.note_synced(attr.ino)
 
 

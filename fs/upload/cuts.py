@@ -26,7 +26,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.book import KeptSeries
 from fs.keeper.site import Site
 from fs.metadata.sidecars import SUFFIXES
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import PersistMode
 from fs.storage.base import SPARE
 from fs.types import Attr
@@ -117,7 +117,7 @@ class Cuts:
         return self._schedule.policy.rule_for(key).persist.mode is PersistMode.NEVER
 
     def _is_output(self, attr: Attr | None) -> bool:
-        return attr is not None and Usage.OUTPUT in usage_of(self._transfer.index, attr.ino)
+        return attr is not None and FileUse.OUTPUT in usage_of(self._transfer.index, attr.ino)
 
     # changes
 

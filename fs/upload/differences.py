@@ -27,7 +27,7 @@ from fs.keeper.book import SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -38,7 +38,7 @@ from fs.upload.retention import Retention
 
 PAGE_ENTRIES = 200
 TOP = ""
-_STEPWISE = Usage.STEPWISE | Usage.OUTPUT
+_STEPWISE = FileUse.STEPWISE | FileUse.OUTPUT
 RECORDED = 0  # the number of a difference that comes from the record of a checkpoint
 _SQL_CHANGE_RANGE = f"""
 INSERT OR IGNORE INTO changed SELECT *,0,0 FROM (
@@ -55,7 +55,7 @@ class Version(NamedTuple):
     attr: Attr
     names: tuple[str, ...] = ()
     text: bytes | None = None
-    usage: Usage = Usage.NONE
+    usage: FileUse = FileUse.NONE
 
     @classmethod
     def of_object(cls, found: StoredObject) -> Version:
@@ -101,7 +101,7 @@ class Difference(NamedTuple):
     @property
     def is_synced(self) -> bool:
         """Whether it has new contents of a file that a program has synced."""
-        return self.new is not None and Usage.SYNCED in self.new.usage and self.has_new_contents
+        return self.new is not None and FileUse.SYNCED in self.new.usage and self.has_new_contents
 
     @property
     def is_stepwise(self) -> bool:
@@ -113,7 +113,7 @@ class Difference(NamedTuple):
         """Whether it has new contents of a log, or of another file that goes on beside the saves."""
         if self.new is None or not stat.S_ISREG(self.new.attr.mode) or not self.has_new_contents:
             return False
-        return Usage.OUTPUT in self.new.usage or is_log(self.key)
+        return FileUse.OUTPUT in self.new.usage or is_log(self.key)
 
     @property
     def old_names(self) -> tuple[str, ...]:

@@ -26,7 +26,7 @@ from fs.checkpoints.writes import Kind, Write
 from fs.keeper.writers import KnownWriters
 from fs.metadata.object_table import SEPARATOR, StoredObject
 from fs.metadata.paths import paths_above
-from fs.metadata.usage import Usage
+from fs.metadata.usage import FileUse
 from fs.storage.base import ABSENT, SPARE, Move
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.nested_stores import prefixes_above
@@ -140,7 +140,7 @@ class MovePlanner:
                     self._below[key] = []
                 elif stat.S_ISREG(found.new.attr.mode):
                     files.append(key)
-                if found.is_synced and Usage.OUTPUT not in found.new.usage:
+                if found.is_synced and FileUse.OUTPUT not in found.new.usage:
                     self._synced.append((found.new.attr.ctime_ns, key))
         self._synced.sort()
         async for key in in_slices(files if self._job.into else ()):

@@ -24,7 +24,7 @@ from fs.checkpoints.names import is_log
 from fs.keeper.site import Site
 from fs.metadata.logs import upload_interval_ns
 from fs.metadata.sidecars import database_of, sidecars_of
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.series import UploadAction
 from fs.posix.outputs import is_part_of_save
 from fs.posix.snapshots import EXPIRY_S, PAUSE_S, Snapshot
@@ -160,11 +160,11 @@ class OpenOutputs:
             return not is_aside(key)
         attr = self.transfer.paths.find(key)
         # another node has not published it yet, and may have opened it with O_SYNC
-        usage = Usage.SYNCED if attr is None else usage_of(self.transfer.index, attr.ino)
-        return Usage.OUTPUT in usage or (is_log(key) and Usage.SYNCED in usage)
+        usage = FileUse.SYNCED if attr is None else usage_of(self.transfer.index, attr.ino)
+        return FileUse.OUTPUT in usage or (is_log(key) and FileUse.SYNCED in usage)
 
     def needs_snapshot(self, found: Difference) -> bool:
-        is_output = found.new is not None and Usage.OUTPUT in found.new.usage
+        is_output = found.new is not None and FileUse.OUTPUT in found.new.usage
         return is_output or found.key in self.fleeting
 
     def _has_work(self, changes: dict[str, Difference], open_keys: set[str]) -> bool:
@@ -296,7 +296,9 @@ class CutSnapshots:
             version=snapshot.version, size=snapshot.size, mtime_ns=snapshot.mtime_ns
         )
         # its bytes are newer than the other changes of the cut, which may rely on them
-        new = found.new._replace(attr=attr, usage=Usage.OUTPUT | Usage.SYNCED | Usage.STEPWISE)
+        new = found.new._replace(
+            attr=attr, usage=FileUse.OUTPUT | FileUse.SYNCED | FileUse.STEPWISE
+        )
         return found._replace(new=new, number=RECORDED)
 
     async def _on_each(

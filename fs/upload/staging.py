@@ -134,6 +134,7 @@ class Staging:
         self._open = CutSnapshots(publisher.outputs, unit)
         self._texts: set[str] = set()  # files of other nodes that were read as pointers
         self._missing: list[Difference] = []  # synced files that the snapshot lacks
+        self._giving_way: list[str] = []
         self._side_files: set[str] = set()
         self._is_exact = False  # the snapshot is a cut with a new save, and was not forced
         self._running: frozenset[str] = frozenset()  # checkpoints that it leaves out
@@ -149,7 +150,7 @@ class Staging:
 
     def _close(self) -> None:
         self._open.close()
-        for key in self._side_files:
+        for key in self._giving_way:
             self._transfer.caller.giving_way_s.pop(key, None)
         self._end_sending()
         self._publisher.schedule.uploading -= self._checkpoints
@@ -169,7 +170,9 @@ class Staging:
         held = self._with_outputs(await publisher.decide(self._unit, changes)) | lost
         self._side_files = await run_in_thread(side_files, changes.values())
         async for found in in_slices(changes.values()):
-            if found.key in self._side_files:
+            is_new = found.is_synced and not (found.old or found.checkpoint)
+            if found.key in self._side_files or is_new:
+                self._giving_way.append(found.key)
                 is_weights = may_hold_weights(found.key, found.size)
                 self._transfer.caller.giving_way_s[found.key] = SPACE_S * is_weights
             if any(map(beside.overlaps, found.new_names)):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import may_hold_weights
-from fs.metadata.usage import Usage
+from fs.metadata.usage import FileUse
 from fs.storage.base import Move
 from fs.storage.nested_stores import prefixes_above
 from fs.upload.differences import Difference
@@ -89,8 +89,8 @@ def order_steps(
 
 def _is_written_once(found: Difference) -> bool:
     """Returns whether a file is new, and was closed after one go. Changes before it cannot rely on it."""
-    usage = found.new.usage if found.new else Usage.NONE
-    return found.old is None and not usage & (Usage.OUTPUT | Usage.CONTINUED)
+    usage = found.new.usage if found.new else FileUse.NONE
+    return found.old is None and not usage & (FileUse.OUTPUT | FileUse.CONTINUED)
 
 
 def _larger_first(found: Difference) -> int:

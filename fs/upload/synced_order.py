@@ -38,7 +38,11 @@ def side_files(changes: Collection[Difference]) -> set[str]:
     }
     keys = set()
     for found in written:
-        if found.checkpoint or found.new_names or found.is_stepwise:
+        if (
+            found.checkpoint
+            or found.new_names
+            or (found.is_stepwise and (found.old or found.is_output))
+        ):
             continue
         is_report = found.key.lower().endswith(_FOR_PEOPLE)
         if not (found.old is None or found.is_output or is_report):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fs.integrity.object_check import ObjectRecords
     from fs.integrity.scrubber import ScrubOwner
     from fs.keeper.site import Site
-    from fs.posix.snapshots import Snapshots
+    from fs.posix.snapshots import OpenSnapshots
     from fs.posix.vfs import Vfs
     from fs.storage.base import RangeReader
     from fs.types import Attr
@@ -43,7 +43,7 @@ class Cycles:
         self.vfs: Forward[Vfs] = Forward()
         self.on_name_removed: Forward[Callable[[Attr | None], None]] = Forward()
         # The vfs waits for uploads. A cut asks it for the contents of open files.
-        self.snapshots: Forward[Snapshots] = Forward()
+        self.snapshots: Forward[OpenSnapshots] = Forward()
         # Uploads and replicas use the cache. It asks them which files it may evict or repair.
         self.cache_owner: Forward[CacheOwner] = Forward()
         self.scrub_owner: Forward[ScrubOwner] = Forward()

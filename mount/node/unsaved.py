@@ -10,7 +10,7 @@ import trio
 
 from fs.checkpoints.names import is_log
 from fs.metadata.object_table import StoredObject
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.storage.base import StoreError
 from fs.threads import in_slices
 from fs.upload.durability import SKIPPED, Unsaved
@@ -67,7 +67,7 @@ def report_change(node: Node, unsaved: Unsaved) -> UnsavedReport:
     report = UnsavedReport(*unsaved[:4], reason or "queued behind other uploads")
     core = node.core
     if (attr := core.paths.find(unsaved.key)) is not None:
-        report.is_output = is_log(unsaved.key) or Usage.OUTPUT in usage_of(core.index, attr.ino)
+        report.is_output = is_log(unsaved.key) or FileUse.OUTPUT in usage_of(core.index, attr.ino)
         stored = core.objects.get(unsaved.key)
         if stored is not None and 0 < stored.mtime_ns < attr.mtime_ns:
             report.stored_ns = stored.mtime_ns

@@ -20,7 +20,7 @@ from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import may_hold_weights
 from fs.checkpoints.writes import Write, role_in_job
 from fs.metadata.sidecars import WRITE_AHEAD_LOGS, database_of
-from fs.metadata.usage import Usage, usage_in
+from fs.metadata.usage import FileUse, usage_in
 from fs.types import InodeNumber
 from replicator.metadata.origins import Origin
 from replicator.metadata.previous_logs import PreviousCopy, goes_on
@@ -66,7 +66,7 @@ class File(NamedTuple):
     @property
     def is_output(self) -> bool:
         """Whether its writers go on between its versions, and it is not half of a save."""
-        return Usage.OUTPUT in usage_in(self.record.xattrs) and goes_on(self.record)
+        return FileUse.OUTPUT in usage_in(self.record.xattrs) and goes_on(self.record)
 
     @property
     def is_data(self) -> bool:

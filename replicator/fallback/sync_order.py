@@ -27,7 +27,7 @@ from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.pointers import is_index, is_tracker
 from fs.keeper.book import Signal
 from fs.metadata.paths import ObjectKeys
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.grouping import Grouping
 from fs.posix.outputs import is_part_of_save
 from fs.storage.base import StoreError
@@ -102,7 +102,7 @@ class SyncOrder:
     def _is_fresh_part(self, ino: int, record: Record) -> bool:
         if record.is_log or self._open_files.writer_flags(ino) & os.O_APPEND:
             return False
-        if Usage.OUTPUT in usage_of(self._inodes.index, ino):
+        if FileUse.OUTPUT in usage_of(self._inodes.index, ino):
             return False
         if not goes_on(record):  # __0_0.distcp, but also the first frames of traj.xtc
             return record.size > SMALL_BYTES or self._is_named_like_a_save(ino)
@@ -137,7 +137,7 @@ class SyncOrder:
                 continue
             if is_synchronous or open_files.arena.stat(ino).st_size <= MAX_SEARCHED_BYTES:
                 files.append(ino)
-            elif ino not in self._files and Usage.OUTPUT in usage_of(self._inodes.index, ino):
+            elif ino not in self._files and FileUse.OUTPUT in usage_of(self._inodes.index, ino):
                 self._warn(ino, "passthrough hides its msync; call fsync too, or map it in mode r+")
         return files
 
@@ -149,7 +149,7 @@ class SyncOrder:
         attr, stamp = index.attr(ino), open_files.stamp(ino)
         if attr is None or stamp is None or not 0 < attr.size == stamp.size:
             return False
-        if Usage.OUTPUT in usage_of(index, ino):
+        if FileUse.OUTPUT in usage_of(index, ino):
             return True
         is_sized = open_files.was_mapped(ino) or open_files.is_unfinished(ino) or ino in self._files
         return is_sized and not any(map(is_part_of_save, self._paths.current_keys(ino)))
@@ -164,7 +164,7 @@ class SyncOrder:
     def _saves_of(self, ino: int) -> set[str]:
         """Returns the numbered checkpoints of a file that may be part of a save, or else its directories."""
         flags, saves = self._open_files.writer_flags(ino), set[str]()
-        if flags & os.O_APPEND or Usage.OUTPUT in usage_of(self._inodes.index, ino):
+        if flags & os.O_APPEND or FileUse.OUTPUT in usage_of(self._inodes.index, ino):
             return saves
         for key in self._paths.current_keys(ino):
             if (group := self._grouping.place(key)[1]) is not None:

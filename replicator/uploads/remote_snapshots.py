@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from fs.cache.pins import VersionId
-from fs.posix.snapshots import PAUSE_S, Snapshot, Snapshots
+from fs.posix.snapshots import PAUSE_S, OpenSnapshots, Snapshot
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
@@ -71,7 +71,7 @@ class RemoteSnapshots:
         return answer
 
 
-async def execute_order(snapshots: Snapshots, order: SnapshotOrder) -> object:
+async def execute_order(snapshots: OpenSnapshots, order: SnapshotOrder) -> object:
     """Returns the answer to an order."""
     if order.step is SnapshotStep.PAUSE:
         return await snapshots.pause(order.id)

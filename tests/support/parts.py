@@ -21,6 +21,8 @@ LONG_PARTS = {
     "restarted": "cluster/generated/test_restarted.py",
     "restarted-direct": "fs/direct/test_generated_jobs.py",
     "generated": "cluster/generated/*",
+    "programs-real": "cluster/ordinary/test_real_programs.py",
+    "programs": "cluster/ordinary/*",
     "simulation-1": "cluster/simulation/test_[a-f]*",
     "simulation-2": "cluster/simulation/test_[g-k]*",
     "simulation-3": "cluster/simulation/test_[l-r]*",

@@ -24,7 +24,7 @@ from fs.checkpoints.writes import role_in_job
 from fs.keeper.keeper import FOLLOWED, NOTES
 from fs.metadata.bucket_entries import NO_ETAG, path_of_key
 from fs.metadata.object_table import StoredObject
-from fs.metadata.usage import Usage, usage_in
+from fs.metadata.usage import FileUse, usage_in
 from fs.storage.base import ObjectStore
 from fs.storage.checksums import digest
 from fs.storage.directory.attributes import PLAIN_DIRECTORY
@@ -109,7 +109,7 @@ class _EtcdTree:
         return tree
 
     def is_synced(self, key: str) -> bool:
-        return key in self.files and Usage.SYNCED in usage_in(self.files[key].xattrs)
+        return key in self.files and FileUse.SYNCED in usage_in(self.files[key].xattrs)
 
     def is_stored(self, key: str) -> bool:
         """Returns whether a name has the contents of its recorded object."""

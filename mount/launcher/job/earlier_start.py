@@ -24,7 +24,7 @@ from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.store_identity import arena_id
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
 from fs.storage.checksums import digest
 from fs.storage.directory.tree import last_name, parent_of
@@ -130,7 +130,7 @@ class _Comparison:
 
     def is_synced(self, key: str) -> bool:
         attr = self._paths.find(key)
-        return attr is not None and Usage.SYNCED in usage_of(self._index, attr.ino)
+        return attr is not None and FileUse.SYNCED in usage_of(self._index, attr.ino)
 
     def is_deleted_by_both(self, key: str) -> bool:
         """Returns whether the user has done a deletion that was pending."""

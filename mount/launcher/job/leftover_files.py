@@ -23,7 +23,7 @@ from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
-from fs.metadata.usage import Usage, usage_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import Policy, RetainMode
 from fs.storage.base import (
     MANIFESTS,
@@ -216,10 +216,10 @@ class LeftoverFiles:
     def _is_output(self, contents: LeftVersion) -> bool:
         """Returns whether a file has collected its bytes over time. The inode of a log does not record that."""
         usage = usage_of(self._index, contents.node)
-        return Usage.OUTPUT in usage or any(map(is_log, contents.keys))
+        return FileUse.OUTPUT in usage or any(map(is_log, contents.keys))
 
     def _is_superseded(self, contents: LeftVersion, policy: Policy) -> bool:
-        if self._is_output(contents) or Usage.CONTINUED in usage_of(self._index, contents.node):
+        if self._is_output(contents) or FileUse.CONTINUED in usage_of(self._index, contents.node):
             return False  # a later traj.xtc lacks these frames
         if any(policy.rule_for(key).retain.mode is not RetainMode.MIRROR for key in contents.keys):
             return False  # the user wants older checkpoints too

@@ -28,9 +28,9 @@ def test_unsynced_bytes_of_no_format_replace_no_larger_file():
         assert not is_output(half), half
 
 
-def test_any_file_that_goes_on_is_an_output_unless_it_is_an_archive():
+def test_any_file_that_goes_on_is_an_output_unless_it_replaces_an_archive():
     for file in conducts():
-        is_archive = file.shape in (Shape.SEALED, Shape.UNSEALED)
+        is_archive = file.shape in (Shape.SEALED, Shape.UNSEALED) and file.replaced_bytes > 0
         assert is_output(file._replace(busy_s=600)) is not is_archive, file
 
 
