@@ -228,7 +228,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fsync: Annotated[
         Literal["local", "replicated", "durable"],
         _doc(
-            "what fsync(2) of a save waits for: nothing (`local`), replicas on other nodes (`replicated`), the upload (`durable`)"
+            "what fsync(2) of a save waits for: nothing (`local`), replicas (`replicated`), the upload (`durable`)"
         ),
     ] = "local"
     pin: Annotated[bool, _doc("never evict these files from memory")] = False

@@ -141,10 +141,10 @@ class OpenSnapshots:
                 file.is_edited |= number in edited
                 if (pin := await self._take(order, attr.ino, number)) is not None:
                     order.pins.append(pin)
-                    new = pin.attr
-                    taken.append(
-                        Snapshot(number, new.version, new.size, new.mtime_ns, file.is_edited)
-                    )
+                    goes_on = self._open_files.has_writers(attr.ino) or number in edited
+                    is_edited = file.has_new_edit or (file.is_edited and goes_on)
+                    new, file.has_new_edit = pin.attr, False
+                    taken.append(Snapshot(number, new.version, new.size, new.mtime_ns, is_edited))
         finally:
             order.files, order.expiry_s = set(), trio.current_time() + EXPIRY_S
             self._orders[order_id] = order  # also if it has ended meanwhile, for its expiry

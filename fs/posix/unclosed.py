@@ -21,6 +21,7 @@ from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.posix.outputs import FLUSH_S
+from fs.posix.shared_memory import may_be_database
 from fs.posix.written_files import WrittenFiles
 from fs.threads import in_slices
 from fs.types import Attr
@@ -120,7 +121,8 @@ class UnclosedFiles:
     def note_writer(self, attr: Attr, flags: int) -> None:
         """Decides whether a file that is about to be opened for writing with *flags* is a growing log."""
         logs = self._open_files.logs
-        appends = flags & (os.O_APPEND | os.O_TRUNC) or not attr.size
+        is_new = not attr.size and not may_be_database(b"", flags)
+        appends = flags & (os.O_APPEND | os.O_TRUNC) or is_new
         others_append = attr.ino in logs or not self._open_files.has_writers(attr.ino)
         if appends and others_append and self.is_log(attr.ino):
             logs.add(attr.ino)

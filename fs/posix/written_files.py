@@ -48,6 +48,7 @@ class WrittenFile:
     changed_s: float = math.inf
     is_emptied: bool = False  # and has had no version since
     is_edited: bool = False
+    has_new_edit: bool = False  # since its last snapshot
     is_reopened: bool = False
     is_cut: bool = (
         False  # its version may have only a part of a write(2), whose rest changes no time
@@ -258,7 +259,7 @@ class WrittenFiles:
         """
         file = self.look_at(attr)
         before, stamp = file.edges, file.stamp
-        if file.is_edited or (before is not None and before[0] == stamp):
+        if before is not None and before[0] == stamp:
             return not file.is_edited
         sizes = stamp.size, before[0].size if before else 0
         with self._arena.opened(attr.ino, os.O_RDONLY) as fd:
@@ -266,7 +267,8 @@ class WrittenFiles:
         if before is not None and before[0].size <= stamp.size:
             # a running write(2) has changed the time, but not yet the size
             had_grown, file.has_grown = file.has_grown, before[0].size < stamp.size
-            file.is_edited |= then != before[1] or not (had_grown or file.has_grown)
+            if then != before[1] or not (had_grown or file.has_grown):
+                file.is_edited = file.has_new_edit = True
         file.edges = stamp, now
         return not file.is_edited
 

@@ -512,7 +512,8 @@ class Publisher:
             found = self.differences.at(key)
             if found is None or found.unit not in slow or outputs.would_pass_synced(found):
                 continue
-            if not is_log(key) and not outputs.may_go_alone(found):
+            is_lines = is_log(key) and not (found.is_synced and outputs.needs_snapshot(found))
+            if not (is_lines or outputs.may_go_alone(found)):
                 continue
             is_recent = found.old is not None and now_ns - found.old.at_ns < LOG_PATIENCE_S * 1e9
             if not is_recent and self.schedule.decide(found, now_ns).action is UploadAction.UPLOAD:

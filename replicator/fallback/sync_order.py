@@ -17,6 +17,7 @@ import contextlib
 import logging
 import math
 import os
+import stat
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -45,6 +46,7 @@ from replicator.transport.peer_client import CALL_S, PAUSE_S, PeerClient
 log = logging.getLogger("ckptfs.copies")
 
 SMALL_BYTES = 1 << 20  # the copy of such a file takes about as long as its close
+MAX_RESULTS = 256
 MAX_SEARCHED_BYTES = 64 << 20  # of a mapping with passthrough: each change hashes all of it
 POLL_S = 0.05  # also the time that a save has between its fsync and its close
 FAILING_S = 3 * CALL_S  # after the last failed request
@@ -83,6 +85,7 @@ class SyncOrder:
         self._start_soon = start_soon
         self._files: OrderedDict[int, _Synced] = OrderedDict()
         self._fresh: dict[int, int] = {}  # open files whose fsync has not waited, with its version
+        self._results: OrderedDict[int, None] = OrderedDict()  # fresh files named unlike saves
         self._failing: dict[str, float] = {}  # holders for which no call waits, and until when
         self._changed = Signal()
         self._limiter = trio.CapacityLimiter(CALLS_AT_ONCE)
@@ -96,8 +99,28 @@ class SyncOrder:
         if not self._is_fresh_part(ino, record):
             await self._wait(ino, record.version)
             self._fresh.pop(ino, None)
-        elif self._open_files.has_writers(ino):
+            return
+        if self._open_files.has_writers(ino):
             self._fresh[ino] = record.version
+        if not self._is_named_like_a_save(ino):
+            self._results[ino] = None
+            if len(self._results) > MAX_RESULTS:
+                self._results.popitem(last=False)
+
+    async def _wait_for_results(self, changed: int, uid: int) -> None:
+        """Waits before a file is removed or continued that is no save: no recovery would undo that change."""
+        attr = self._inodes.index.attr(changed) if self._results else None
+        if attr is None or not stat.S_ISREG(attr.mode) or changed in self._results:
+            return
+        flags = self._open_files.writer_flags(changed)
+        is_synced = FileUse.SYNCED in usage_of(self._inodes.index, changed)
+        is_note = is_synced and (changed in self._files or flags & os.O_APPEND)
+        if (flags and not is_note) or self._is_named_like_a_save(changed):
+            return
+        for ino in list(self._results):
+            if self._precedes(ino, changed, uid) and not self._is_named_like_a_save(ino):
+                await self.wait_copied(ino)
+                self._results.pop(ino, None)
 
     def _is_fresh_part(self, ino: int, record: Record) -> bool:
         if record.is_log or self._open_files.writer_flags(ino) & os.O_APPEND:
@@ -175,6 +198,7 @@ class SyncOrder:
 
     async def before_change(self, changed: int, uid: int) -> None:
         """Waits for the synced files that have stayed open. *changed*: the file that gets a version or a name."""
+        await self._wait_for_results(changed, uid)
         for ino, version in list(self._fresh.items()):
             if not self._precedes(ino, changed, uid):
                 continue
