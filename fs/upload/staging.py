@@ -33,6 +33,7 @@ from fs.errors import FsError
 from fs.keeper.book import KeptSeries
 from fs.keeper.keeper import Keeper
 from fs.metadata.object_table import StoredObject
+from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import (
     ObjectChanged,
@@ -264,7 +265,9 @@ class Staging:
             return held
         for found in files:
             is_delayed = found.key in held and held[found.key].action is UploadAction.HOLD
-            is_wanted = found.is_synced or found.key in taken or self._is_directory
+            rule = self._publisher.schedule.policy.rule_for(found.key)
+            is_cheap = self._is_directory and rule.persist.mode is PersistMode.ALWAYS
+            is_wanted = found.is_synced or found.key in taken or is_cheap
             is_wanted &= found.key not in apart
             if is_delayed and is_wanted and not self._transfer.caller.refusal(found.key):
                 del held[found.key]

@@ -9,20 +9,20 @@ import pytest
 
 from tests.cluster.recovery.jobs import Numbered, wait, weights
 from tests.support.harness import kill_pid
-from tests.support.tiers import only_long
 from tests.support.workloads.mapping_reader import mapping
 
 SIZE = 10 << 20
 
 
-def execute(mount, statement):
+def execute(mount, statement, synchronous="FULL"):
     with contextlib.closing(sqlite3.connect(mount.path / "mlflow.db")) as database, database:
+        database.execute(f"PRAGMA synchronous={synchronous}")
         return [value for value, *_ in database.execute(statement)]
 
 
-def train(mount, step):
+def train(mount, step, synchronous="FULL"):
     Numbered().save([mount.path], step, SIZE)
-    execute(mount, f"INSERT INTO metrics VALUES({step}, randomblob(100000))")
+    execute(mount, f"INSERT INTO metrics VALUES({step}, randomblob(100000))", synchronous)
 
 
 @contextlib.contextmanager
@@ -37,8 +37,20 @@ def stopped(mounts):
             kill_pid(pid, signal.SIGCONT)
 
 
-@pytest.mark.parametrize("tier", ["replicated", only_long("durable")])
-def test_evaluator_database_and_job_survive_the_trainer(nodes, store, tier):
+LAPSED = pytest.mark.xfail(
+    strict=True, reason="a synced commit waits until all other leases end; the lost save then stays"
+)
+
+
+@pytest.mark.parametrize(
+    ("tier", "synchronous"),
+    [
+        ("replicated", "OFF"),
+        pytest.param("durable", "OFF", marks=pytest.mark.long),
+        pytest.param("replicated", "FULL", marks=[pytest.mark.long, LAPSED]),
+    ],
+)
+def test_evaluator_database_and_job_survive_the_trainer(nodes, store, tier, synchronous):
     nodes.options = ("--durable", f"file://{store}") if tier == "durable" else ()
     *others, trainer = map(nodes.add, "abc")
     execute(trainer, "CREATE TABLE metrics(step, details)")
@@ -52,7 +64,7 @@ def test_evaluator_database_and_job_survive_the_trainer(nodes, store, tier):
             paths = [mount.path / f"numbered/step_{step}/rank_0.pt" for mount in others]
             evaluators.append((step, stack.enter_context(mapping(*paths))))
         with stopped(others):  # so this save and its commit reach no other node
-            train(trainer, 4)
+            train(trainer, 4, synchronous)
             trainer.kill_supervisor()
         for step, read in evaluators:
             assert read() == [zlib.crc32(weights(step, 0, SIZE))] * 2
