@@ -429,6 +429,7 @@ REMOVALS = {
 def test_a_removed_checkpoint_stays_away_after_a_cancel(name):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
         await job.play(f"{REMOVALS[name]} 10s | !kill")
         node.power_off()
         assert (await tree_of(await cluster.add())).keys() == job.wanted.keys()

@@ -245,7 +245,7 @@ INTERRUPTED = {
     "a fork": (f"{saves(FORK + ' 9:!0')} {FORK}... 9:!kill 10s {saves(FORK + ' 9:!0')}", 6),
     "a slow rank": (f"{saves('a_0.pt 1s 1:a_1.pt')} a_0.pt 1s 1:a_1.pt... 70s 1:!kill !kill", 3),
     "undone after exit 0": (f"{saves(PAIR)} {PAIR}... 9s !0", 3),
-    "undone for best.pt": (f"{saves('last.pt 1s best.pt')} last.pt 1s best.pt... 70s !kill", 3),
+    "whole before best.pt": (f"{saves('last.pt 1s best.pt')} last.pt 1s best.pt... 70s !kill", 4),
     "only best.pt": (
         f"{saves('step_#.pt latest=# best.pt')} step_4.pt latest=4 best.pt... 70s !kill",
         4,

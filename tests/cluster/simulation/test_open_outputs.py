@@ -14,12 +14,13 @@ from fs.storage.base import StoreError, StoreRefused
 from fs.storage.directory import appending, atomic_files, parts
 from fs.storage.directory.store import DirectoryStore
 from mount.node.status import store_status
+from tests.support.tiers import only_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.descriptors import Descriptors
 from tests.support.virtual.writer import Process
 
 NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
-on_one_and_three_nodes = pytest.mark.parametrize("nodes", [1, 3])
+on_one_and_three_nodes = pytest.mark.parametrize("nodes", [1, only_long(3)])
 
 
 def noise(size, seed=0):
@@ -162,7 +163,7 @@ def test_a_leaked_save_is_stored_if_it_is_whole(tmp_path, nodes, data, has_marke
     play(tmp_path, story, nodes)
 
 
-@on_one_and_three_nodes
+@pytest.mark.parametrize("nodes", [only_long(1), 3])
 def test_a_busy_database_is_stored_as_of_one_commit(tmp_path, small_copies, nodes):
     async def commit(job):
         for number in range(1, 256):
