@@ -12,7 +12,7 @@ DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
 FAULTS = {
     163: "while a background save stays open, other files wait for twice settle_s",
     349: "while a background save stays open, other files wait for twice settle_s",
-    **dict.fromkeys((319, 445), "passthrough hides the msync of a file named like a log"),
+    445: "passthrough hides the msync of a file named like a log",
     355: "an older save is stored without a synced file whose successor must wait",
     395: "a new mount takes back an edited file of an earlier job with its checkpoint",
     407: "in a switch, a new directory passes a synced output in another new one",
