@@ -1,6 +1,6 @@
 """Tells the *outputs* of a job, which go on beside its saves, from files that may be half of a save. Pure.
 
-Invariant: this only decides when bytes that no program has synced are stored, and whether an open file delays a cut.
+An output gets versions while it is open, goes with each cut, and delays none.
 """
 
 from __future__ import annotations
