@@ -289,6 +289,13 @@ def _start(
     return result
 
 
+def _communicate(process: subprocess.Popen[bytes]) -> tuple[bytes, bytes]:
+    """Waits in steps: a signal that comes just before poll(2), or to another thread, does not interrupt it."""
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=0.5)
+
+
 def _run(arguments: list[str]) -> dict[str, Any] | None:
     """Returns the JSON of the first program that has its libraries; None if a signal ends it. Raises Error."""
     message = ""
@@ -296,7 +303,7 @@ def _run(arguments: list[str]) -> dict[str, Any] | None:
         started: list[subprocess.Popen[bytes] | Exception | None] = []
         try:
             process = _start([*program, *arguments], started)
-            output, errors = process.communicate()
+            output, errors = _communicate(process)
         except BaseException:
             with _starting:
                 started.append(None)

@@ -116,13 +116,14 @@ def test_wait_outlasts_a_signal_to_all_processes_of_the_job(tmp_path, script):
     assert (tmp_path / "signalled").exists()
 
 
-def test_an_interrupted_call_leaves_no_process(tmp_path, script):
+@pytest.mark.parametrize("receiver", [threading.main_thread, threading.current_thread])
+def test_an_interrupted_call_leaves_no_process(tmp_path, script, receiver):
     script(f"echo $$ > {tmp_path}/pid; exec sleep 600")
     pid = tmp_path / "pid"
 
     def interrupt():
         wait_until(lambda: pid.exists() and pid.read_text(), "the command")
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        signal.pthread_kill(receiver().ident, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(1))
     try:
