@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 from fs.errors import CkptfsError
 from fs.storage.directory.listing import SCRATCH
-from mount.launcher.job.meeting import FIRST_NOTICE_S, WaitNotice
+from mount.launcher.job.start_waits import FIRST_NOTICE_S, WaitNotice
 from mount.launcher.job.step import find_step, find_tasks
 
 BEAT_S, POLL_S, SLOW_POLL_S = 0.5, 0.005, 0.1

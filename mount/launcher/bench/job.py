@@ -14,7 +14,7 @@ from typing import Any
 from fs.errors import CkptfsError
 from fs.syscalls import memfd_create
 from mount.launcher.bench.crew import Crew
-from mount.launcher.job import ending, places
+from mount.launcher.job import places, unmounting
 from mount.launcher.job.halt import halt
 from mount.lifecycle import MountBusy
 from mount.system import isolated, namespaces
@@ -107,5 +107,5 @@ def _erase(run: RunDir) -> None:
     with places.reserved(run):  # also removes the locks of a killed job
         if run.is_of_job():
             halt(run)
-            ending.unmount(run)
-            ending.erase(run)
+            unmounting.unmount(run)
+            unmounting.erase(run)

@@ -1,28 +1,19 @@
-"""Uploads what is left of a job, unmounts, and frees the memory.
-
-Invariant: the files of a mount with an object store are erased only if the store has all that the rules allow.
-"""
+"""Uploads what is left of a job."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 
 from fs.errors import CkptfsError
-from mount import lifecycle
 from mount.cli.calls import ask_within, ask_worker
 from mount.cli.output import say_error
 from mount.cli.progress import ProgressBar
-from mount.config import active
-from mount.config.patience import patience_of
 from mount.launcher.job import monitors
-from mount.launcher.job.places import has_etcd_data, remove_default_mountpoint, state_directory
 from mount.launcher.job.processes import is_interrupted
 from mount.launcher.job.upload_wait import NO_QUORUM, TITLE, OtherNodes, UploadWait
 from mount.protocol.answers import UnsavedReport
@@ -31,7 +22,6 @@ from mount.protocol.requests import (
     CheckpointsRequest,
     DrainRequest,
     JobEndRequest,
-    NodesRequest,
     UnsavedRequest,
 )
 from mount.system.exit_status import EXIT_NOT_DURABLE
@@ -42,7 +32,6 @@ WRITERS_S = 10.0  # for child processes of the command that still have files ope
 MONITORS_S = 10.0  # then for all nodes to end them (mount.launcher.job.monitors)
 POLL_S = 0.1
 REPLICAS_S = 60.0  # other nodes may have no room for them
-EXIT_S = 30.0  # for the supervisor, which may have to hand its member of etcd over
 
 
 def drain_once(run: RunDir) -> None:
@@ -53,7 +42,7 @@ def drain_once(run: RunDir) -> None:
 
 @contextlib.contextmanager
 def exit_at_unheard_ctrl_c() -> Iterator[None]:
-    """Ends this process if no wait takes a Ctrl-C, because a call to the store hangs. `main` then takes over."""
+    """Ends this process if no wait takes a Ctrl-C, because a call to the store hangs. The guard then takes over."""
     done = threading.Event()
 
     def watch() -> None:
@@ -128,89 +117,3 @@ def unsaved(run: RunDir, wait: UploadWait | None = None) -> Iterator[UnsavedRepo
         if not answer.next_cookie:
             return
         request.after_cookie = answer.next_cookie
-
-
-def unmount(run: RunDir) -> None:
-    """Unmounts, even if the mount is dead or in use. Its files stay. Raises CkptfsError."""
-    if run.state() != "unmounted":
-        with contextlib.chdir(os.getcwd()) if _has_directory() else contextlib.nullcontext():
-            lifecycle.umount(
-                run.mountpoint(),
-                timeout_s=EXIT_S,
-                force=True,
-                discard=False,
-                check_pending=False,
-                disconnect=True,
-            )
-
-
-def _has_directory() -> bool:
-    """Returns whether the working directory still exists. Options may name paths relative to it."""
-    try:
-        return os.access(os.getcwd(), os.X_OK)
-    except OSError:
-        return False
-
-
-def erase(run: RunDir) -> None:
-    """Frees the memory of an unmounted job. Raises CkptfsError."""
-    if (run.path / "lock").exists():
-        remove_default_mountpoint(run)
-        lifecycle.discard_arena(run)
-    shutil.rmtree(state_directory(run), ignore_errors=True)
-
-
-def erase_if_uploaded(run: RunDir) -> bool:
-    """Frees the memory of an earlier job unless it has files for the store. Returns whether it has done so."""
-    try:
-        if run.has_data() and not _is_uploaded(run):
-            return False
-    except (CkptfsError, OSError):
-        return False
-    erase(run)
-    return True
-
-
-def _is_uploaded(run: RunDir) -> bool:
-    from mount.pending_uploads import find_pending_uploads  # slow to import
-
-    settings = active.read(run).settings
-    if not settings.durable:
-        return True
-    if settings.cluster:  # a node alone cannot prove that the store has its files
-        paths = *run.arena.glob("data/*"), *run.arena.glob("held/*")
-        return not (has_etcd_data(run) or any(path.lstat().st_size for path in paths))
-    pending = find_pending_uploads(run)
-    return pending is None or not pending.unsaved
-
-
-def _drain_orphan(run: RunDir, wait: UploadWait) -> None:
-    """Passes this node's files on to the store, or to the nodes that stay."""
-    while True:
-        with contextlib.suppress(CkptfsError):
-            answer = ask_within(run, DrainRequest(CLIENT_S), EXIT_S)
-            states = {report.state for report in answer.unsaved}
-            if not answer.timed_out or states == {"writing"}:
-                return
-        with contextlib.suppress(CkptfsError):
-            nodes = ask_within(run, NodesRequest(), CLIENT_S).status
-            if nodes.get("lost_nodes") and nodes["etcd"] == "unreachable":
-                return  # only `ckptfs run` recovers a quorum
-        if wait.is_over():
-            return
-        time.sleep(POLL_S)
-
-
-def main() -> int:
-    """Ends the mount that the first argument names, after `ckptfs run` was killed."""
-    run = RunDir(sys.argv[1])
-    try:
-        settings = active.read(run).settings
-        if run.is_live() and (settings.durable or settings.cluster):
-            patience = patience_of(settings, active.given_keys(run), is_job=True)
-            _drain_orphan(run, UploadWait(run, patience.umount_drain_s))
-        unmount(run)
-        erase_if_uploaded(run)
-    except CkptfsError:
-        return 1
-    return 0

@@ -26,7 +26,7 @@ from fs.storage.base import ObjectStore
 from fs.storage.options import S3Options, open_store
 from mount.cli.output import count_text, say
 from mount.config import active
-from mount.launcher.job import ending, places
+from mount.launcher.job import places, unmounting
 from mount.launcher.job.claim import last_owner
 from mount.launcher.job.job_mark import JobMark, inode_of, own_node
 from mount.launcher.job.leftover_files import UNSAVED, LeftoverFiles, LeftVersion
@@ -92,12 +92,12 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
 
 def _free_other(run: RunDir) -> str:
     """Frees the RAM of a job with another store. Returns a warning, or ""."""
-    ending.unmount(run)
+    unmounting.unmount(run)
     settings = active.read(run).settings
     is_named = any(word.startswith("--name") for word in JobMark.read(run).options)
     if not settings.durable and (is_named or not run.name.startswith("job-")):
         return f"{run.name}: files without a store stay for the next job with this --name{_how_to_free(run)}"
-    if ending.erase_if_uploaded(run):
+    if unmounting.erase_if_uploaded(run):
         return ""
     with _opened(run) as index:
         store, owner = _store_of(run, index), ""
@@ -112,7 +112,7 @@ def _free_other(run: RunDir) -> str:
     if settings.cluster:
         retire_state(run)  # frees the space that etcd has reserved
         if not (left or places.has_etcd_data(run)):
-            ending.erase(run)
+            unmounting.erase(run)
             return ""
     what = _describe(left) if left else "records of changes that may not be uploaded"
     mark = JobMark.read(run)

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Iterator
 
-from mount.launcher.job import ending, places
+from mount.launcher.job import places, unmounting
 from mount.launcher.job.places import ASIDE
 from mount.launcher.job.processes import POLL_S, pause_start
 from mount.lifecycle import MountBusy
@@ -29,7 +29,7 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 10.0, 300.0
 
 def retire(run: RunDir, reason: str = "") -> None:
     """Frees the name of an unmounted job whose RAM does not count. Only copies stay. Raises CkptfsError, OSError."""
-    if ending.erase_if_uploaded(run):
+    if unmounting.erase_if_uploaded(run):
         return
     from mount.launcher.job.freeing import free_aside, set_aside, warn  # slow to import
 

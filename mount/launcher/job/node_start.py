@@ -17,7 +17,7 @@ from fs.errors import CkptfsError
 from fs.storage.base import StoreError
 from mount.cli.calls import ask_worker
 from mount.cli.output import count_text, say_error
-from mount.launcher.job import ending
+from mount.launcher.job import ending, unmounting
 from mount.launcher.job.claim import Predecessor, last_owner, place_of
 from mount.launcher.job.job_mount import JobMount, MountFailed
 from mount.launcher.job.meeting import pauses
@@ -66,7 +66,7 @@ class NodeStart:
         self._ram_id = ""  # the last owner at the time of the offer
         self._addresses: dict[str, str] = {}
         self._last = Predecessor()
-        ending.unmount(mount.run)
+        unmounting.unmount(mount.run)
         self.offer = RamOffer(node, place_of(mount.run))
         if mount.claim is not None and mount.earlier_settings() is not None:
             from mount.launcher.job.surviving import examine  # slow to import

@@ -18,8 +18,8 @@ from pathlib import Path
 
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
-from mount.launcher.job.meeting import FIRST_NOTICE_S, WaitNotice
 from mount.launcher.job.processes import pause_start
+from mount.launcher.job.start_waits import FIRST_NOTICE_S, WaitNotice
 from mount.launcher.job.step import JobStep
 from mount.lifecycle import MountBusy
 from mount.system import namespaces

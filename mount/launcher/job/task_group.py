@@ -25,7 +25,8 @@ import click
 
 from mount.cli import main
 from mount.launcher.job import processes, task_link
-from mount.launcher.job.meeting import GATHER_S, WaitNotice
+from mount.launcher.job.meeting import GATHER_S
+from mount.launcher.job.start_waits import WaitNotice
 from mount.launcher.job.task_link import Arrived, Bare, Ended, Exit, Message, Signalled, Terminate
 from mount.system import forks
 from mount.system.exit_status import EXIT_FAILED, EXIT_NOT_DURABLE
