@@ -85,7 +85,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
     """The end of a process in an arena, which has written the files *inos*; None: the end of all its processes.
 
     *open_keys*: the files that were open for writing when it died. *writer*: its number in the record of
-    writers (fs.checkpoints.writes); 0 if that has nothing to undo, and in earlier releases.
+    writers (fs.recovery.writes); 0 if that has nothing to undo, and in earlier releases.
     """
 
     arena: int

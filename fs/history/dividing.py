@@ -1,7 +1,7 @@
 """Divides the changes in one run among its jobs, and those of a job into its saves. Pure.
 
 Invariants:
-- A save is a burst (fs.checkpoints.bursts), as in a recovery: it ends when its job repeats itself, and not at a pause.
+- A save is a burst (fs.recovery.bursts), as in a recovery: it ends when its job repeats itself, and not at a pause.
 - Until a job has repeated itself, its save goes on for as long as a cut would wait for it (fs.checkpoints.rhythm).
 - The time between the files of two jobs is in no save.
 """
@@ -14,7 +14,11 @@ import statistics
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 
-from fs.checkpoints.bursts import (
+from fs.checkpoints.completeness import covers
+from fs.checkpoints.names import has_weights_suffix, without_ranks
+from fs.checkpoints.rhythm import Rhythm
+from fs.history.places import directories_up, is_best_copy
+from fs.recovery.bursts import (
     MIN_PAUSE_NS,
     TURN_SHARE,
     Burst,
@@ -22,12 +26,8 @@ from fs.checkpoints.bursts import (
     saves_of,
     under_final_names,
 )
-from fs.checkpoints.completeness import covers
-from fs.checkpoints.jobs import HELPER_NS
-from fs.checkpoints.names import has_weights_suffix, without_ranks
-from fs.checkpoints.rhythm import Rhythm
-from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId, role_in_job
-from fs.history.places import directories_up, is_best_copy
+from fs.recovery.jobs import HELPER_NS
+from fs.recovery.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId, role_in_job
 
 SETTLE_NS = 60 * SECOND_NS
 _NUMBER = re.compile(r"\d+")

@@ -8,11 +8,11 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from fs.checkpoints.bursts import MIN_PAUSE_NS, TURN_SHARE
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.records import replace
 from fs.history.dividing import are_equal, is_optimizer, patience_ns
 from fs.history.events import RunHistory, SaveEvent
+from fs.recovery.bursts import MIN_PAUSE_NS, TURN_SHARE
 
 
 @dataclass

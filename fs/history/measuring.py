@@ -11,16 +11,16 @@ import bisect
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 
-from fs.checkpoints.bursts import MIN_PAUSE_NS, Burst, under_final_names
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, is_result, jobs_in
 from fs.checkpoints.records import replace
-from fs.checkpoints.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId
 from fs.history.dividing import SETTLE_NS, Writers, by_job, saves_in
 from fs.history.events import Period, RunHistory, SaveEvent
 from fs.history.places import directories_up, is_best_copy, step_of
+from fs.recovery.bursts import MIN_PAUSE_NS, Burst, under_final_names
+from fs.recovery.writes import SECOND_NS, GroupOf, Kind, Write, Writer, WriterId
 
 MAX_WINDOW = 100_000
 KEPT_SAVES, MAX_PARTS = 3, 16

@@ -14,11 +14,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from fs.checkpoints.jobs import HELPER_NS
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import replace
-from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, WriterId, role_in_job
 from fs.history.broken import BrokenSaves
 from fs.history.events import (
     MAX_PARTNERS,
@@ -32,6 +30,8 @@ from fs.history.events import (
 from fs.history.measuring import SaveWindow
 from fs.history.places import by_home, directories_up, home_of, step_of
 from fs.keeper.book import SeriesBook
+from fs.recovery.jobs import HELPER_NS
+from fs.recovery.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, WriterId, role_in_job
 from fs.threads import in_slices, run_in_thread
 
 THREAD_WRITES = 200

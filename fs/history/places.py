@@ -8,8 +8,8 @@ from collections.abc import Container, Iterator, Sequence
 
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, is_rank_directory, is_staged, recognise
-from fs.checkpoints.writes import GroupOf, Kind, Write
 from fs.history.events import RunHistory
+from fs.recovery.writes import GroupOf, Kind, Write
 
 _STEP = re.compile(r"(?:step|iter|iteration|update)s?[-_=.]?(\d{1,12})(?!\d)", re.IGNORECASE)
 # epoch_3, ckpt_1790000000, ckpt_2026-12-29_15-55 and ckpt_20261229_155501

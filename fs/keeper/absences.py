@@ -3,7 +3,7 @@
 Invariants:
 - If no other node has saved since, the recovery after the loss is undone. It stays only if the job has died all the
   same, and has left nothing that the recovery has not seen.
-- If another node has saved since, its save stays the newest (fs.checkpoints.rivals).
+- If another node has saved since, its save stays the newest (fs.recovery.rivals).
 - The versions that a node has closed while it was away are known by its own clock, so later ones are never affected.
 """
 
@@ -22,14 +22,14 @@ from fs.checkpoints.records import (
     WholeSave,
     replace,
 )
-from fs.checkpoints.rivals import plan_against_rival
-from fs.checkpoints.writes import Writer, role_in_job
 from fs.errors import CkptfsError
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.deaths import JOB_DIED
 from fs.keeper.recovering import ASIDE_NS, Recoverer
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Comeback, Names, Site
+from fs.recovery.rivals import plan_against_rival
+from fs.recovery.writes import Writer, role_in_job
 from fs.types import NO_INODE
 
 NODE_RETURNED = "the return of a lost node"

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fs.checkpoints.habit import opening_files
-from fs.checkpoints.jobs import HELPER_NS
 from fs.checkpoints.records import SavedFile
-from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import Write, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook
+from fs.recovery.jobs import HELPER_NS
+from fs.recovery.undo import UndoRefusal
+from fs.recovery.writes import Write, role_in_job
 
 
 def note_begun_save(book: SeriesBook, series: KeptSeries) -> None:

@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 import trio
 
-from fs.checkpoints.bursts import Burst
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.names import (
     ASIDE,
@@ -43,10 +42,11 @@ from fs.checkpoints.records import (
     replace,
 )
 from fs.checkpoints.saves import SaveHistory
-from fs.checkpoints.writes import GroupOf, Writer, WriterId
 from fs.keeper.writers import KnownWriters
 from fs.metadata import sidecars
 from fs.policy.grouping import Grouping
+from fs.recovery.bursts import Burst
+from fs.recovery.writes import GroupOf, Writer, WriterId
 from fs.storage.base import HIDDEN
 from fs.types import InodeNumber
 

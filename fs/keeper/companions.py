@@ -13,17 +13,17 @@ from __future__ import annotations
 
 import itertools
 
-from fs.checkpoints.bursts import Burst, saves_of
-from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.habit import small_names
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, is_result, is_staged
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
-from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
+from fs.recovery.bursts import Burst, saves_of
+from fs.recovery.comparison import DUE_NS
+from fs.recovery.undo import UndoRefusal
+from fs.recovery.writes import SECOND_NS, Kind, Write, Writer, role_in_job
 from fs.threads import in_slices
 
 RECENT_WRITES = 64

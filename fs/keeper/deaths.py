@@ -12,15 +12,15 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
 
-from fs.checkpoints.comparison import NOTICED_NS
-from fs.checkpoints.jobs import WritingJob, is_fork, job_of
 from fs.checkpoints.names import has_temporary, is_staged
 from fs.checkpoints.records import EVERY_ARENA, NO_TIME, Ending, SeriesRecord, replace
 from fs.checkpoints.save import Save
-from fs.checkpoints.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Writer, WriterId, role_in_job
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Site
 from fs.policy.rules import is_commit
+from fs.recovery.comparison import NOTICED_NS
+from fs.recovery.jobs import WritingJob, is_fork, job_of
+from fs.recovery.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Writer, WriterId, role_in_job
 from fs.threads import in_slices, run_in_thread
 
 MAX_WAITING, MAX_HOMES = 256, 4

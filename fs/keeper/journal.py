@@ -1,4 +1,4 @@
-"""Keeps this node's part of the record of writers (fs.checkpoints.writes), and passes it on to the keeper.
+"""Keeps this node's part of the record of writers (fs.recovery.writes), and passes it on to the keeper.
 
 A row is a process ("<number>/") or one of its changes ("<number>/<serial>").
 
@@ -21,12 +21,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Ending, may_hold_weights, replace
-from fs.checkpoints.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
 from fs.metadata.database import Index
+from fs.recovery.bursts import saves_of
+from fs.recovery.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
 from fs.types import Source
 
 NOTE = "writer:"

@@ -15,8 +15,6 @@ from typing import TypeVar
 
 import trio
 
-from fs.checkpoints.comparison import Facts
-from fs.checkpoints.last_save import decide
 from fs.checkpoints.records import (
     EVERY_ARENA,
     Ending,
@@ -32,8 +30,6 @@ from fs.checkpoints.records import (
     unpack,
 )
 from fs.checkpoints.save import SAME_WRITE_NS
-from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import WriterId
 from fs.errors import CkptfsError, FsError
 from fs.keeper.absences import Absences
 from fs.keeper.advice import Advice
@@ -48,6 +44,10 @@ from fs.keeper.recovering import MAX_LISTED, Recoverer
 from fs.keeper.refusals import Refusals
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
+from fs.recovery.comparison import Facts
+from fs.recovery.last_save import decide
+from fs.recovery.undo import UndoRefusal
+from fs.recovery.writes import WriterId
 from fs.threads import for_each, in_slices
 
 T = TypeVar("T")

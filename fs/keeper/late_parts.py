@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.learning import without_part
-from fs.checkpoints.mixtures import LAG_SHARE
 from fs.checkpoints.records import WholeSave
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.book import KeptSeries, SeriesBook
+from fs.recovery.comparison import DUE_NS
+from fs.recovery.mixtures import LAG_SHARE
 
 
 def late_part(

@@ -17,7 +17,6 @@ from fs.checkpoints.records import (
     SeriesRecord,
     VersionId,
 )
-from fs.checkpoints.writes import Writer
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.journal import Journal
 from fs.keeper.recording import OpenEntries
@@ -25,6 +24,7 @@ from fs.keeper.site import Comeback, OnEnding, Recover
 from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.recovery.writes import Writer
 from fs.syscalls import close_outside_loop
 from fs.threads import in_slices
 from fs.types import Attr, Op

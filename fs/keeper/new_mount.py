@@ -6,10 +6,10 @@ Invariant: afterwards all parts are of one save, or nothing moves.
 from __future__ import annotations
 
 from fs.checkpoints.records import Restoration, replace
-from fs.checkpoints.undo import UndoRefusal
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.parts import apart_from, is_committed_above
 from fs.keeper.recovering import Recoverer
+from fs.recovery.undo import UndoRefusal
 
 
 async def plan_together(

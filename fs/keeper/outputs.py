@@ -12,17 +12,17 @@ import posixpath
 import re
 from collections.abc import Callable
 
-from fs.checkpoints.bursts import outlasts_saves
-from fs.checkpoints.last_save import Decision
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix, is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, replace
-from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import SECOND_NS, Kind
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.site import Names
 from fs.metadata.usage import FileUse
 from fs.policy.rules import is_commit
+from fs.recovery.bursts import outlasts_saves
+from fs.recovery.last_save import Decision
+from fs.recovery.undo import UndoRefusal
+from fs.recovery.writes import SECOND_NS, Kind
 from fs.threads import in_slices
 
 _MARKER = re.compile(r"done|success|commit|complete|finish|ready|meta|manifest", re.IGNORECASE)

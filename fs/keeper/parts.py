@@ -10,17 +10,17 @@ import posixpath
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.learning import without_part
-from fs.checkpoints.mixtures import LAG_SHARE
 from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import WholeSave, replace
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import PATIENCE_NS
-from fs.checkpoints.writes import Writer
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.companions import RECENT_WRITES
 from fs.policy.rules import is_commit
+from fs.recovery.comparison import DUE_NS
+from fs.recovery.mixtures import LAG_SHARE
+from fs.recovery.writes import Writer
 
 NAMED_PARTS = 4  # parts form a ring in which each names the next few
 

@@ -9,9 +9,6 @@ import signal
 from collections.abc import Collection
 from typing import NamedTuple
 
-from fs.checkpoints.comparison import ComparedSave
-from fs.checkpoints.jobs import WritingJob, job_of
-from fs.checkpoints.last_save import Decision, Evidence
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import (
     Ending,
@@ -22,8 +19,6 @@ from fs.checkpoints.records import (
     replace,
 )
 from fs.checkpoints.saves import SaveHistory
-from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import NODE_LOST, Writer
 from fs.keeper.book import UNKNOWN_NAMES, KeptSeries, SeriesBook
 from fs.keeper.deaths import unknown_homes
 from fs.keeper.new_mount import plan_together
@@ -32,6 +27,11 @@ from fs.keeper.recovering import Recoverer
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
 from fs.metadata.paths import paths_above
+from fs.recovery.comparison import ComparedSave
+from fs.recovery.jobs import WritingJob, job_of
+from fs.recovery.last_save import Decision, Evidence
+from fs.recovery.undo import UndoRefusal
+from fs.recovery.writes import NODE_LOST, Writer
 
 MAX_JOBS = 8
 

@@ -16,11 +16,11 @@ from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import guess, is_log, recognise
 from fs.checkpoints.records import SMALL_BYTES, SavedFile, may_hold_weights, replace
-from fs.checkpoints.writes import SECOND_NS, Kind, Write, Writer
 from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.posix.vfs import Vfs
+from fs.recovery.writes import SECOND_NS, Kind, Write, Writer
 from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op, Source
 
 Place = tuple[int, bytes]

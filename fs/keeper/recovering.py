@@ -21,8 +21,6 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns, is_aside
-from fs.checkpoints.jobs import WritingJob
-from fs.checkpoints.last_save import Decision
 from fs.checkpoints.names import ASIDE, Group
 from fs.checkpoints.pointers import mentions, retarget
 from fs.checkpoints.records import (
@@ -35,9 +33,6 @@ from fs.checkpoints.records import (
     WholeSave,
     replace,
 )
-from fs.checkpoints.recovery import Aftermath, plan_recovery
-from fs.checkpoints.undo import Kept, UndoRefusal, outermost
-from fs.checkpoints.writes import NODE_LOST, Kind, Writer, role_in_job
 from fs.errors import CkptfsError
 from fs.keeper.batches import BATCH_FILES, keep_if
 from fs.keeper.begun_saves import doubt_about_beginning, files_without_weights
@@ -48,6 +43,11 @@ from fs.keeper.outputs import sparing_outputs
 from fs.keeper.resetting import start_again
 from fs.keeper.review import Reviewer
 from fs.keeper.site import Names, Site, StoreSide
+from fs.recovery.by_names import Aftermath, plan_recovery
+from fs.recovery.jobs import WritingJob
+from fs.recovery.last_save import Decision
+from fs.recovery.undo import Kept, UndoRefusal, outermost
+from fs.recovery.writes import NODE_LOST, Kind, Writer, role_in_job
 from fs.threads import in_slices
 from fs.types import InodeNumber
 

@@ -13,13 +13,13 @@ from collections.abc import Collection, Iterable, Iterator
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.completeness import covers
-from fs.checkpoints.last_save import Decision, Evidence
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import RefusalReport, SavedFile
-from fs.checkpoints.undo import UndoRefusal
-from fs.checkpoints.writes import WriterId
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
+from fs.recovery.last_save import Decision, Evidence
+from fs.recovery.undo import UndoRefusal
+from fs.recovery.writes import WriterId
 
 log = logging.getLogger("ckptfs.keeper")
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from fs.checkpoints.comparison import DUE_NS
 from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
-from fs.checkpoints.writes import Kind, Writer
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.site import Names
+from fs.recovery.comparison import DUE_NS
+from fs.recovery.writes import Kind, Writer
 
 SAMPLED_FILES = 64
 

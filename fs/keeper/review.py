@@ -12,8 +12,6 @@ import itertools
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from fs.checkpoints.bursts import saves_of
-from fs.checkpoints.comparison import DUE_NS, DUE_SAVES
 from fs.checkpoints.completeness import covers
 from fs.checkpoints.records import (
     Reversal,
@@ -45,6 +43,8 @@ from fs.keeper.resetting import start_again
 from fs.keeper.site import Names, Site, StoreSide
 from fs.keeper.undoing import LastSaves
 from fs.keeper.unfilled import UnfilledFiles
+from fs.recovery.bursts import saves_of
+from fs.recovery.comparison import DUE_NS, DUE_SAVES
 from fs.threads import run_in_thread
 
 THREAD_FILES = 2000  # a series with more is judged and packed in a thread

@@ -1,28 +1,28 @@
-"""Gathers the facts about a job's files for fs.checkpoints.last_save and fs.checkpoints.undo."""
+"""Gathers the facts about a job's files for fs.recovery.last_save and fs.recovery.undo."""
 
 from __future__ import annotations
 
 import posixpath
 from collections.abc import Callable, Iterable
 
-from fs.checkpoints.bursts import saves_of
-from fs.checkpoints.comparison import DUE_NS, Facts, Precedent
 from fs.checkpoints.frameworks import FINAL_MARKERS
-from fs.checkpoints.jobs import WritingJob
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.last_save import Decision, decide, running_saves
-from fs.checkpoints.mixtures import with_partners
 from fs.checkpoints.names import has_weights_suffix, without_ranks
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import MAX_FILES, Restoration, SavedFile, WholeSave
-from fs.checkpoints.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
-from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.commit_files import CommitFiles
 from fs.keeper.companions import unproven_files
 from fs.keeper.listing import READS_AT_ONCE, SeriesReader
 from fs.keeper.outputs import is_output
 from fs.keeper.site import Names, Site
+from fs.recovery.bursts import saves_of
+from fs.recovery.comparison import DUE_NS, Facts, Precedent
+from fs.recovery.jobs import WritingJob
+from fs.recovery.last_save import Decision, decide, running_saves
+from fs.recovery.mixtures import with_partners
+from fs.recovery.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
+from fs.recovery.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
 from fs.threads import for_each, in_slices, run_in_thread
 
 THREAD_FILES = 500

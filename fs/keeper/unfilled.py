@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
 from fs.checkpoints.records import Ending, SavedFile
-from fs.checkpoints.writes import SECOND_NS, Writer, role_in_job
 from fs.keeper.book import KeptSeries
 from fs.keeper.deaths import Deaths
 from fs.keeper.listing import SeriesReader
+from fs.recovery.writes import SECOND_NS, Writer, role_in_job
 
 SAMPLES, SAMPLE_BYTES = 512, 4096
 RANK_NS = (

@@ -13,8 +13,8 @@ from fs.checkpoints.completeness import role_of
 from fs.checkpoints.learning import without_part
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import SavedFile, replace
-from fs.checkpoints.writes import Kind, Write, Writer, WriterId
 from fs.keeper.journal import decode_row
+from fs.recovery.writes import Kind, Write, Writer, WriterId
 from fs.types import InodeNumber
 
 log = logging.getLogger("ckptfs.keeper")

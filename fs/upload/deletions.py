@@ -18,11 +18,11 @@ from collections.abc import Set as AbstractSet
 
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import may_hold_weights
-from fs.checkpoints.writes import Write, role_in_job
 from fs.keeper.book import KeptSeries
 from fs.keeper.writers import KnownWriters
 from fs.metadata.object_table import StoredObject
 from fs.policy.series import UploadAction, UploadDecision
+from fs.recovery.writes import Write, role_in_job
 from fs.storage.base import SPARE
 from fs.threads import in_slices
 from fs.upload.context import TransferContext

@@ -13,12 +13,12 @@ Invariants:
 
 from __future__ import annotations
 
-from fs.checkpoints.bursts import saves_of
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES
-from fs.checkpoints.writes import Write, WriterId
 from fs.policy.series import UploadAction, UploadDecision
+from fs.recovery.bursts import saves_of
+from fs.recovery.writes import Write, WriterId
 from fs.threads import in_slices
 from fs.types import InodeNumber
 from fs.upload.context import TransferContext

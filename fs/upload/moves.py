@@ -22,11 +22,11 @@ from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 from fs.checkpoints.records import SMALL_BYTES
-from fs.checkpoints.writes import Kind, Write
 from fs.keeper.writers import KnownWriters
 from fs.metadata.object_table import SEPARATOR, StoredObject
 from fs.metadata.paths import paths_above
 from fs.metadata.usage import FileUse
+from fs.recovery.writes import Kind, Write
 from fs.storage.base import ABSENT, SPARE, Move
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.nested_stores import prefixes_above

@@ -14,9 +14,9 @@ from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import Group, is_staged
 from fs.checkpoints.records import OpenWriter, may_hold_weights
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
-from fs.checkpoints.writes import Writer, role_in_job
 from fs.keeper.book import KeptSeries, directory_of
 from fs.policy.rules import is_commit
+from fs.recovery.writes import Writer, role_in_job
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference, Differences
 from fs.upload.scheduler import REMOVAL_NS

@@ -18,10 +18,10 @@ import trio
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
-from fs.checkpoints.writes import SECOND_NS, Kind, WriterId
 from fs.keeper.site import Site
 from fs.metadata.usage import usage_of
 from fs.posix.outputs import is_part_of_save
+from fs.recovery.writes import SECOND_NS, Kind, WriterId
 from fs.upload.context import TransferContext
 from fs.upload.cuts import Cuts
 from fs.upload.differences import TOP, Differences

@@ -18,8 +18,11 @@ import click
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.calls import ask_worker
-from mount.cli.output import (
+from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
+from mount.cli.unsaved import unsaved_line, unsaved_row
+from mount.cli.whatif import answer_whatif
+from mount.config.settings import check_node
+from mount.console.output import (
     Duration,
     age_text,
     count_text,
@@ -36,13 +39,10 @@ from mount.cli.output import (
     say_wrapped,
     timeout_option,
 )
-from mount.cli.progress import ProgressBar
-from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
-from mount.cli.unsaved import unsaved_line, unsaved_row
-from mount.cli.whatif import answer_whatif
-from mount.config.settings import check_node
+from mount.console.progress import ProgressBar
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S
+from mount.protocol.calls import ask_worker
 from mount.protocol.requests import (
     CheckpointsRequest,
     DrainRequest,

@@ -20,8 +20,11 @@ from fs.policy.explain import Explanation, explain
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
 from mount import lifecycle
-from mount.cli.calls import ask_about, ask_worker
-from mount.cli.output import (
+from mount.config import active
+from mount.config.loader import load_with_overrides, variables
+from mount.config.reference import reference
+from mount.config.settings import ConfigError, path_below
+from mount.console.output import (
     CommandGroup,
     json_option,
     mountpoint_or_only,
@@ -32,11 +35,8 @@ from mount.cli.output import (
     say_warnings,
     worker_timeout_option,
 )
-from mount.config import active
-from mount.config.loader import load_with_overrides, variables
-from mount.config.reference import reference
-from mount.config.settings import ConfigError, path_below
 from mount.protocol import wire
+from mount.protocol.calls import ask_about, ask_worker
 from mount.protocol.requests import PolicyRequest, RulesRequest
 from mount.system import run_dir
 

@@ -23,9 +23,9 @@ from click import Choice
 
 from fs.checkpoints.records import too_many_files
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_about
 from mount.cli.checkpoints.finder import unfinished_save
-from mount.cli.output import (
+from mount.cli.unsaved import unsaved_line, unsaved_row
+from mount.console.output import (
     Duration,
     age_text,
     count_text,
@@ -44,9 +44,8 @@ from mount.cli.output import (
     size_text,
     timeout_option,
 )
-from mount.cli.plain.places import plain_store
-from mount.cli.progress import ProgressBar
-from mount.cli.unsaved import unsaved_line, unsaved_row
+from mount.console.progress import ProgressBar
+from mount.login.places import plain_store
 from mount.protocol.answers import (
     EvictAnswer,
     FileResult,
@@ -54,6 +53,7 @@ from mount.protocol.answers import (
     UnsavedReport,
     WaitAnswer,
 )
+from mount.protocol.calls import ask_about
 from mount.protocol.requests import (
     DrillSource,
     EvictRequest,
@@ -182,7 +182,7 @@ def wait_for(
     skipped: list[tuple[str, WaitAnswer]] = []
     stores = {path: store for path in paths if (store := plain_store(path))}
     if stores:
-        from mount.cli.plain_wait import PlainWait  # slow to import
+        from mount.cli.login_wait import PlainWait  # slow to import
 
         plain = PlainWait(list(stores.values()), quiet=quiet or as_json)
     mounted = _with_link_targets(tuple(path for path in paths if path not in stores))

@@ -16,8 +16,8 @@ from typing import BinaryIO
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.output import only_mount, optional_mountpoint, say, say_warnings
-from mount.cli.plain.places import plain_store
+from mount.console.output import only_mount, optional_mountpoint, say, say_warnings
+from mount.login.places import plain_store
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, PodVolume, RunDir
 
@@ -54,7 +54,7 @@ def logs(mountpoint: str | None, lines: int, all_lines: bool, follow: bool) -> N
     except NoSuchMount:
         if (store := plain_store(mountpoint or ".")) is None:
             raise
-        from mount.cli.plain.logs import show_logs  # slow to import
+        from mount.login.logs import show_logs  # slow to import
 
         show_logs(store, None if all_lines else lines, follow=follow)
         return

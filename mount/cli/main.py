@@ -18,13 +18,13 @@ import click
 
 from fs.errors import CkptfsError, CodedError
 from mount import VERSION
-from mount.cli.output import CommandGroup, plain_text, print_json, say_error
+from mount.console.output import CommandGroup, plain_text, print_json, say_error
 from mount.system.exit_status import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE
 from mount.system.isolated import explain_missing
 
 # the commands of each module; their functions have the same names, with "_" for "-"
 MODULES = {
-    "mount.launcher.bench.command": ("bench",),
+    "mount.bench.command": ("bench",),
     "mount.cli.cluster": ("nodes", "certs", "whatif", "drain", "token", "recover-quorum"),
     "mount.cli.completion": ("completion",),
     "mount.cli.config": ("config", "policy"),
@@ -37,7 +37,7 @@ MODULES = {
     "mount.cli.checkpoints.ls": ("ls",),
     "mount.cli.checkpoints.restore": ("restore",),
     "mount.cli.checkpoints.rollback": ("rollback",),
-    "mount.launcher.job.command": ("run",),
+    "mount.run.command": ("run",),
     "mount.cli.logs": ("logs",),
     "mount.cli.report.command": ("report",),
     "mount.cli.status": ("status",),

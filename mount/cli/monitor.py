@@ -24,8 +24,8 @@ from rich.live import Live
 from rich.text import Text
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
-from mount.cli.output import (
+from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
+from mount.console.output import (
     Duration,
     age_text,
     count_text,
@@ -42,9 +42,9 @@ from mount.cli.output import (
     unicode_text,
     wrapped,
 )
-from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
 from mount.protocol import client
 from mount.protocol.answers import AccessBatch, AccessRecord, Notice, UnsavedReport
+from mount.protocol.calls import ask_worker
 from mount.protocol.requests import AccessRequest, NodesRequest, TopRequest, UnsavedRequest
 from mount.system import run_dir
 from mount.system.run_dir import RunDir

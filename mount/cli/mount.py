@@ -21,8 +21,10 @@ import click
 
 from fs.errors import CkptfsError
 from mount import lifecycle
-from mount.cli.calls import ask_worker
-from mount.cli.output import (
+from mount.cli.status import agent_report, report_lines, report_of
+from mount.cli.unsaved import unsaved_line
+from mount.config import active, loader, settings
+from mount.console.output import (
     Duration,
     count_text,
     json_option,
@@ -39,12 +41,10 @@ from mount.cli.output import (
     skipped_text,
     worker_timeout_option,
 )
-from mount.cli.progress import ProgressBar
-from mount.cli.status import agent_report, report_lines, report_of
-from mount.cli.unsaved import unsaved_line
-from mount.config import active, loader, settings
+from mount.console.progress import ProgressBar
 from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
+from mount.protocol.calls import ask_worker
 from mount.protocol.requests import DrainRequest
 from mount.system import disk_dir, logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE

@@ -19,8 +19,7 @@ import click
 import msgspec
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
-from mount.cli.output import (
+from mount.console.output import (
     JOB_RAM,
     LISTED,
     age_text,
@@ -40,6 +39,7 @@ from mount.cli.output import (
     wrapped,
 )
 from mount.protocol import client
+from mount.protocol.calls import ask_worker
 from mount.protocol.requests import StatusRequest, TopRequest
 from mount.system import mounts, run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
@@ -88,7 +88,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
         try:
             run, relative = find_run(mountpoint)
         except run_dir.NoSuchMount:
-            from mount.cli.plain_status import show_directory  # slow to import
+            from mount.cli.login_status import show_directory  # slow to import
 
             if not show_directory(mountpoint, as_json=as_json):
                 raise

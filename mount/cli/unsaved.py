@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from mount.cli.calls import path_of
-from mount.cli.output import age_text, size_text
+from mount.console.output import age_text, size_text
 from mount.protocol.answers import UnsavedReport
+from mount.protocol.calls import path_of
 
 
 def unsaved_row(report: UnsavedReport) -> dict[str, Any]:

@@ -11,8 +11,8 @@ import msgspec
 
 from fs.checkpoints.aside import is_aside
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker, path_of
-from mount.cli.output import (
+from mount.cli.status import TITLE, agent_report, find_run
+from mount.console.output import (
     JOB_RAM,
     age_text,
     count_text,
@@ -25,8 +25,8 @@ from mount.cli.output import (
     terminal_columns,
     wrapped,
 )
-from mount.cli.status import TITLE, agent_report, find_run
 from mount.protocol.answers import FailureOutcome, JobPreview, WhatifAnswer
+from mount.protocol.calls import ask_worker, path_of
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import (
     ALL_NODES,

@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.output import Duration
+from mount.console.output import Duration
 from mount.system import mounts
 from mount.system.run_dir import RunDir, default_name
 

@@ -18,7 +18,9 @@ import msgspec
 
 from fs.errors import CkptfsError
 from fs.fuse.library import LIBRARY
-from mount.cli.output import (
+from mount.config import active, loader
+from mount.config.settings import Settings
+from mount.console.output import (
     coloured,
     json_option,
     optional_mountpoint,
@@ -29,8 +31,6 @@ from mount.cli.output import (
     terminal_columns,
     wrapped,
 )
-from mount.config import active, loader
-from mount.config.settings import Settings
 from mount.doctor import findings as doctor_rules
 from mount.doctor import probe
 from mount.doctor.disk import check_disk

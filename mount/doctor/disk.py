@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from mount.cli.output import size_text
+from mount.console.output import size_text
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.system import disk_dir
 

@@ -15,7 +15,7 @@ from typing import Literal
 
 import msgspec
 
-from mount.cli.output import size_text
+from mount.console.output import size_text
 from mount.system import memory
 from mount.system.namespaces import NamespaceRefused
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from mount.cli.output import CommandGroup
 from mount.config.settings import parse_address
+from mount.console.output import CommandGroup
 
 PORT = 9200
 

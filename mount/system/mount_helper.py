@@ -25,4 +25,4 @@ def install(directory: Path) -> Path:
 
 def main() -> None:
     """Runs the command `mount.fuse.ckptfs`."""
-    isolated.run("mount.launcher.fstab.mount_helper")
+    isolated.run("mount.fstab")

@@ -18,9 +18,9 @@ from typing import NamedTuple
 from fs.checkpoints.names import has_weights_suffix, is_log, is_rank_directory
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import may_hold_weights
-from fs.checkpoints.writes import Write, role_in_job
 from fs.metadata.sidecars import WRITE_AHEAD_LOGS, database_of
 from fs.metadata.usage import FileUse, usage_in
+from fs.recovery.writes import Write, role_in_job
 from fs.types import InodeNumber
 from replicator.metadata.origins import Origin
 from replicator.metadata.previous_logs import PreviousCopy, goes_on

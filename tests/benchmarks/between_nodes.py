@@ -11,8 +11,8 @@ from functools import partial
 
 import click
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks.race.lab import Lab
 from tests.benchmarks.rows import print_rows
 from tests.benchmarks.serial import (

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import click
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows
 from tests.cluster.conftest import NodeMaker
 from tests.fs.checkpoints.test_checkpoint_formats import archive

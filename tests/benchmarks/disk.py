@@ -16,11 +16,11 @@ from types import SimpleNamespace
 
 import click
 
-from mount.cli.bench.command import run_and_print
-from mount.cli.bench.report import BenchReport, Row
-from mount.cli.bench.targets import describe_machine
+from mount.bench.mounts.measure import run_and_print
+from mount.bench.report import BenchReport, Row
+from mount.bench.targets import describe_machine
 from mount.cli.cluster import make_node
-from mount.cli.output import json_option
+from mount.console.output import json_option
 from mount.system import isolated
 from tests.benchmarks.race.job import Job
 from tests.benchmarks.race.lab import Lab

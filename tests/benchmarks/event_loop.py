@@ -17,8 +17,8 @@ from typing import NamedTuple
 import click
 import trio
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from mount.daemon.worker import GC_THRESHOLDS
 from tests.benchmarks.rows import print_rows
 from tests.support.nodes.durable_node import DurableNode

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import click
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks import serial
 from tests.benchmarks.race.lab import AS_USER, Machine, admit_user
 from tests.benchmarks.rows import print_rows

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import click
 
-from mount.cli.bench.report import MOUNT, Row
+from mount.bench.report import MOUNT, Row
 from tests.benchmarks.rows import print_rows
 from tests.deploy.jobs.lib import JobSite
 from tests.deploy.jobs.test_alone import HOURLY

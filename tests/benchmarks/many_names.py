@@ -18,8 +18,8 @@ import trio
 
 from fs.metadata.object_table import StoredObject
 from fs.types import ROOT_INO, Attr
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from mount.daemon.worker import GC_THRESHOLDS
 from replicator.metadata import records
 from replicator.replication.store_records import encode_object

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import click
 
-from mount.cli.bench.report import MOUNT, Row
-from mount.cli.output import json_option
+from mount.bench.report import MOUNT, Row
+from mount.console.output import json_option
 from tests.benchmarks import overflow_job
 from tests.benchmarks.rows import print_rows, row
 from tests.deploy.jobs.test_containers import UID, Account

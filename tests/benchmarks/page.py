@@ -3,8 +3,8 @@
 import re
 import statistics
 
-from mount.cli.bench import two_nodes
-from mount.cli.bench.report import MOUNT
+from mount.bench.mounts import two_nodes
+from mount.bench.report import MOUNT
 from mount.upgrade import aliases
 
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

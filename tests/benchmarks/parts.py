@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from mount.cli.bench.report import Row
-from mount.cli.bench.targets import describe_machine
+from mount.bench.report import Row
+from mount.bench.targets import describe_machine
 from tests.support import harness
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import Rgw

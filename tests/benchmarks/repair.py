@@ -2,7 +2,7 @@
 
 import click
 
-from mount.cli.output import json_option
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows, row
 from tests.replicator.replication.test_repair_simulation import lose_racks
 

@@ -1,8 +1,8 @@
 """Prints measurements in the same form as `ckptfs bench`."""
 
-from mount.cli.bench.command import run_and_print
-from mount.cli.bench.report import MOUNT, BenchReport, Row
-from mount.cli.bench.targets import describe_machine
+from mount.bench.mounts.measure import run_and_print
+from mount.bench.report import MOUNT, BenchReport, Row
+from mount.bench.targets import describe_machine
 
 
 def row(name, unit, *samples):

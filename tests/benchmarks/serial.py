@@ -22,10 +22,10 @@ from pathlib import Path
 
 import click
 
-from mount.cli.bench.command import run_and_print
-from mount.cli.bench.report import BenchReport, Row
-from mount.cli.bench.targets import describe_machine
-from mount.cli.output import json_option
+from mount.bench.mounts.measure import run_and_print
+from mount.bench.report import BenchReport, Row
+from mount.bench.targets import describe_machine
+from mount.console.output import json_option
 from tests.benchmarks.race.lab import Lab, enter_own_network, limit_ports
 from tests.support import harness
 from tests.support.services.rgw import free_ports

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from fs.storage.checksums import block_bytes_for
-from mount.cli.output import json_option
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows, row
 from tests.cluster.network.net import Net
 from tests.cluster.network.reading_nodes import ReadingNodes

@@ -15,8 +15,8 @@ from collections import defaultdict
 
 import click
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from mount.system import isolated
 from tests.benchmarks.race.cpu import children_named, cpu_s
 from tests.benchmarks.race.lab import Lab

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import click
 
-from mount.cli.bench.report import MOUNT, Row
+from mount.bench.report import MOUNT, Row
 from tests.benchmarks.goodput.nodes import Node
 from tests.benchmarks.rows import print_rows
 from tests.cluster.network.net import Net

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import trio
 
-from mount.cli.bench import object_store, one_mount, silent_store, two_nodes, worker
-from mount.cli.bench.baseline import mount_baseline
-from mount.cli.bench.goals import Goal, check_goals, goals_table, percentile
-from mount.cli.bench.report import CYCLE, MOUNT, SHM, Row
-from mount.cli.bench.targets import PREFIX
+from mount.bench.mounts import object_store, one_mount, silent_store, two_nodes, worker
+from mount.bench.mounts.baseline import mount_baseline
+from mount.bench.mounts.goals import Goal, check_goals, goals_table, percentile
+from mount.bench.report import CYCLE, MOUNT, SHM, Row
+from mount.bench.targets import PREFIX
 from mount.system import mounts
 from replicator.etcd import Etcd
 from tests.s3.bucket import Bucket

@@ -1,6 +1,6 @@
 """Writing results into the documents."""
 
-from mount.cli.bench.report import Row
+from mount.bench.report import Row
 from tests.benchmarks import page
 from tests.benchmarks.parts import PARTS, Result
 from tests.support.harness import REPO_ROOT

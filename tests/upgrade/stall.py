@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from mount.cli.bench.file_io import touch_memory
+from mount.bench.mounts.file_io import touch_memory
 from tests.support.services.etcd import EtcdCluster
 
 SAVES, WARM_UP = 31, 2

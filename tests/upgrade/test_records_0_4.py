@@ -2,8 +2,8 @@
 
 import msgspec
 
-from fs.checkpoints.writes import Kind, Write, Writer
 from fs.keeper.journal import decode_row
+from fs.recovery.writes import Kind, Write, Writer
 from replicator import schema
 from replicator.metadata import records
 from replicator.metadata.origins import Origin

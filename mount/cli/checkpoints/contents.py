@@ -19,8 +19,8 @@ from functools import partial
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.judge import FileVerdict, judge_file
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker
 from mount.protocol.answers import FileReport
+from mount.protocol.calls import ask_worker
 from mount.protocol.requests import PeekRequest
 from mount.system.run_dir import RunDir
 

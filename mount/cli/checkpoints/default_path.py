@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from mount.cli.output import only_mount
-from mount.cli.plain.places import plain_store
+from mount.console.output import only_mount
+from mount.login.places import plain_store
 from mount.system import run_dir
 
 

@@ -40,11 +40,11 @@ from fs.checkpoints.pointers import (
     mentions,
 )
 from fs.errors import CkptfsError
-from mount.cli.calls import UNREADABLE, entries
 from mount.cli.checkpoints.contents import CannotRead, Contents
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.other_saves import SAVE_SHARE
 from mount.protocol.answers import FileReport
+from mount.protocol.calls import UNREADABLE, entries
 from mount.protocol.errors import CommandError, Denied, NoSuchFile
 from mount.system.run_dir import RunDir
 

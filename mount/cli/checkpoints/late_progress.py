@@ -6,7 +6,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
-from mount.cli.progress import ProgressBar
+from mount.console.progress import ProgressBar
 
 DELAY_S, REFRESH_S = 1.0, 0.2
 

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.calls import WithoutMount
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import (
     OFFLINE,
@@ -26,7 +25,7 @@ from mount.cli.checkpoints.finder import (
 from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.other_saves import can_replace, later_saves, may_be_save
-from mount.cli.output import (
+from mount.console.output import (
     count_text,
     json_option,
     print_json,
@@ -37,7 +36,8 @@ from mount.cli.output import (
     say_remark,
     size_text,
 )
-from mount.cli.plain.places import locate
+from mount.login.places import locate
+from mount.protocol.calls import WithoutMount
 from mount.protocol.errors import NoSuchFile
 from mount.system import run_dir
 from mount.system.exit_status import EXIT_CANNOT_TELL, EXIT_FAILED

@@ -16,12 +16,11 @@ import msgspec
 from fs.checkpoints.formats import has_format
 from fs.checkpoints.records import MAX_FILES, too_many_files
 from fs.errors import CkptfsError
-from mount.cli.calls import WithoutMount, ask_about
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import OFFLINE, Directory, Safety, safety_of
 from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.checkpoints.mount_view import key_of
-from mount.cli.output import (
+from mount.console.output import (
     age_text,
     json_option,
     print_json,
@@ -32,9 +31,10 @@ from mount.cli.output import (
     size_text,
     unicode_text,
 )
-from mount.cli.plain.places import locate
+from mount.login.places import locate
 from mount.protocol import client
 from mount.protocol.answers import FileReport
+from mount.protocol.calls import WithoutMount, ask_about
 from mount.protocol.errors import Denied
 from mount.protocol.requests import RetainedRequest
 from mount.system import run_dir

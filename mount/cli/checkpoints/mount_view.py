@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from fs.checkpoints.names import Group, Lessons, guess, recognise, series_by_stem
 from fs.policy.rules import Policy, Rule
 from fs.storage.object_metadata import key_part
-from mount.cli.calls import ask_worker
 from mount.protocol.answers import CheckpointsAnswer
+from mount.protocol.calls import ask_worker
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import CheckpointsRequest
 from mount.system.run_dir import RunDir

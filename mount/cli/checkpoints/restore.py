@@ -14,10 +14,10 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_about
-from mount.cli.output import count_text, json_option, path_argument, print_json, say, size_text
-from mount.cli.progress import ProgressBar
+from mount.console.output import count_text, json_option, path_argument, print_json, say, size_text
+from mount.console.progress import ProgressBar
 from mount.protocol.answers import RestoreAnswer
+from mount.protocol.calls import ask_about
 from mount.protocol.requests import RestoreRequest
 from mount.system import run_dir
 

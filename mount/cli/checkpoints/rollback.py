@@ -17,15 +17,15 @@ import click
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, is_aside
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
-from mount.cli.calls import WithoutMount, ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.rollback_journal import JOURNAL, Rollbacks
 from mount.cli.checkpoints.rollback_plan import RollbackPlan, RollbackPlanner, path_of
-from mount.cli.output import Duration, json_option, print_json, say, say_error, say_warnings
-from mount.cli.plain.places import locate
 from mount.cli.unsaved import unsaved_line
+from mount.console.output import Duration, json_option, print_json, say, say_error, say_warnings
+from mount.login.places import locate
 from mount.protocol.answers import UnsavedReport
+from mount.protocol.calls import WithoutMount, ask_worker
 from mount.protocol.requests import (
     BringBackRequest,
     PersistRequest,
@@ -116,8 +116,8 @@ def _change_plain(
 ) -> tuple[RollbackPlan, str]:
     """Runs the command on a directory store without a mount."""
     from fs.storage.manifests import unfinished_key  # these are slow to import
-    from mount.cli.plain.claim import await_end, claimed
-    from mount.cli.plain.store import PlainStore
+    from mount.login.claim import await_end, claimed
+    from mount.login.store import PlainStore
 
     def change(*, is_dry_run: bool) -> tuple[RollbackPlan, str]:
         command = _RollbackCommand(PlainStore(root), is_dry_run=is_dry_run)

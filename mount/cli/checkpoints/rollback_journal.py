@@ -21,9 +21,9 @@ from fs.checkpoints.aside import ROLLBACK
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES
 from fs.errors import CkptfsError
-from mount.cli.calls import WithoutMount, ask_worker
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.rollback_plan import RollbackPlan
+from mount.protocol.calls import WithoutMount, ask_worker
 from mount.protocol.requests import AsideRequest
 from mount.system.run_dir import RunDir
 

@@ -26,11 +26,11 @@ from fs.checkpoints.names import (
 )
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, is_tracker, may_point, mentions, retarget
 from fs.errors import CkptfsError
-from mount.cli.calls import WithoutMount, ask_worker
-from mount.cli.calls import path_of as path_of
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_tree import MountTree
 from mount.cli.checkpoints.mount_view import MountView, key_of
+from mount.protocol.calls import WithoutMount, ask_worker
+from mount.protocol.calls import path_of as path_of
 from mount.protocol.requests import RetainedRequest
 from mount.system.run_dir import RunDir
 

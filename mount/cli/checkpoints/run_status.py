@@ -18,12 +18,12 @@ from typing import NamedTuple
 import msgspec
 
 from fs.checkpoints.names import has_weights_suffix, is_best, is_log
-from mount.cli.calls import ask_worker, entries
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
-from mount.cli.output import count_text
+from mount.console.output import count_text
 from mount.protocol.answers import MAX_LISTED, CheckpointsAnswer, FileReport, KeptSaves
+from mount.protocol.calls import ask_worker, entries
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.requests import CheckpointsRequest, UnsavedRequest
 from mount.system.run_dir import RunDir

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Iterator
 
 from mount.cli.checkpoints.run_status import RunSave, RunStatus, SavesAtRisk
-from mount.cli.output import JOB_RAM, age_text, count_text, duration_text, size_text
+from mount.console.output import JOB_RAM, age_text, count_text, duration_text, size_text
 from mount.system.run_dir import RunDir
 
 

@@ -10,16 +10,16 @@ from pathlib import Path
 import click
 
 from fs.errors import CkptfsError
-from mount.cli.calls import ask_worker, path_of
-from mount.cli.output import (
+from mount.cli.report import figures
+from mount.console.output import (
     Duration,
     json_option,
     or_only_mount,
     print_json,
     say,
 )
-from mount.cli.report import figures
 from mount.protocol import client
+from mount.protocol.calls import ask_worker, path_of
 from mount.protocol.errors import UnknownCommand
 from mount.protocol.history import HistoryAnswer, HistoryRequest
 from mount.system import run_dir

@@ -11,7 +11,7 @@ import msgspec
 from fs.history.costs import RunCosts, costs_of
 from fs.history.events import MAX_RUNS
 from fs.history.joining import join_runs
-from mount.cli.output import age_text, count_text
+from mount.console.output import age_text, count_text
 from mount.protocol.history import HistoryAnswer, Usage
 from mount.system.run_dir import user_name
 

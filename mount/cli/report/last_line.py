@@ -7,10 +7,10 @@ import shlex
 from fs.errors import CkptfsError
 from fs.history.costs import costs_of
 from fs.history.joining import join_runs
-from mount.cli.calls import ask_worker, path_of
-from mount.cli.output import count_text
 from mount.cli.report import words
 from mount.config.settings import Settings
+from mount.console.output import count_text
+from mount.protocol.calls import ask_worker, path_of
 from mount.protocol.history import HistoryRequest
 from mount.system.run_dir import RunDir
 

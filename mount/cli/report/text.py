@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 
 from rich.cells import cell_len, chop_cells
 
-from mount.cli.output import LISTED, plain_text, size_text, table_lines
 from mount.cli.report import words
 from mount.cli.report.figures import CostReport, ReportedRun
+from mount.console.output import LISTED, plain_text, size_text, table_lines
 
 COLUMNS = 80
 LISTED_FAILURES = 10

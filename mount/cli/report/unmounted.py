@@ -13,9 +13,9 @@ from fs.history.places import account_of, runs_at
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import key_part
-from mount.cli.output import count_text
-from mount.cli.plain.job import read_job
-from mount.cli.plain.places import MAX_DEPTH, NOT_ALL, stores_below
+from mount.console.output import count_text
+from mount.login.job import read_job
+from mount.login.places import MAX_DEPTH, NOT_ALL, stores_below
 from mount.protocol.history import COUNT_S, INCOMPLETE, HistoryAnswer, Usage
 
 

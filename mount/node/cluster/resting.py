@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from fs.checkpoints.bursts import saves_of
-from fs.checkpoints.comparison import NOTICED_NS
 from fs.checkpoints.names import is_log
 from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave
 from fs.errors import FsError
@@ -23,6 +21,8 @@ from fs.keeper.deaths import unknown_homes
 from fs.keeper.listing import is_pointer
 from fs.keeper.writers import KnownWriters
 from fs.metadata.bucket_entries import path_of_key
+from fs.recovery.bursts import saves_of
+from fs.recovery.comparison import NOTICED_NS
 from fs.threads import in_slices
 from fs.types import ROOT_INO
 from mount.node.core import Core

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import posixpath
 
-from fs.checkpoints.comparison import Precedent
-from fs.checkpoints.jobs import WritingJob
 from fs.keeper.keeper import Keeper
 from fs.keeper.preview import Forecast
+from fs.recovery.comparison import Precedent
+from fs.recovery.jobs import WritingJob
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.paths import key_of

@@ -27,8 +27,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from mount.cli.bench.report import Row
-from mount.cli.output import print_table
+from mount.bench.report import Row
+from mount.console.output import print_table
 from tests.benchmarks.goodput import model
 from tests.benchmarks.goodput.job import Job, Site, Turns
 from tests.benchmarks.page import number

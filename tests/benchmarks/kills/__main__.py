@@ -16,7 +16,7 @@ import statistics
 import sys
 from pathlib import Path
 
-from mount.cli.output import print_table
+from mount.console.output import print_table
 from tests.benchmarks.kills.job import LAYOUTS, MIXTURE
 from tests.benchmarks.kills.trial import Kill, kill_once
 from tests.cluster.conftest import NodeMaker

@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import click
 
-from mount.cli.bench.command import run_and_print
-from mount.cli.bench.report import BenchReport, Row
-from mount.cli.bench.targets import describe_machine
-from mount.cli.output import json_option
+from mount.bench.mounts.measure import run_and_print
+from mount.bench.report import BenchReport, Row
+from mount.bench.targets import describe_machine
+from mount.console.output import json_option
 from tests.benchmarks.race import cpu, measures
 from tests.benchmarks.race.job import Job, touch_memory
 from tests.benchmarks.race.lab import Lab, admit_user

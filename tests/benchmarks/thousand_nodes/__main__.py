@@ -19,8 +19,8 @@ import click
 import trio
 from trio.to_thread import run_sync
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows
 from tests.benchmarks.thousand_nodes.nodes import SimulatedCluster
 from tests.benchmarks.thousand_nodes.site import cpu_s, running_cluster

@@ -8,8 +8,8 @@ from unittest import mock
 
 import click
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows
 from tests.benchmarks.thousand_nodes.large_files import (
     CPU_PER_FILE,

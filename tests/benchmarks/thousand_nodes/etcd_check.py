@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import trio
 
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows
 from tests.benchmarks.thousand_nodes.etcd_load import FILE_BYTES, Usage, save
 from tests.benchmarks.thousand_nodes.etcd_nodes import SavingNode, file_path

@@ -23,8 +23,8 @@ import trio
 from trio.to_thread import run_sync
 
 from fs.threads import for_each
-from mount.cli.bench.report import Row
-from mount.cli.output import json_option
+from mount.bench.report import Row
+from mount.console.output import json_option
 from tests.benchmarks.rows import print_rows
 from tests.benchmarks.thousand_nodes.etcd_nodes import SavingNode
 from tests.benchmarks.thousand_nodes.large_files import LIMIT_S, process_figure

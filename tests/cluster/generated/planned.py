@@ -7,16 +7,16 @@ import functools
 import signal
 import stat
 
-from fs.checkpoints.commits import with_commits
-from fs.checkpoints.comparison import Facts
-from fs.checkpoints.jobs import job_of
-from fs.checkpoints.last_save import decide
-from fs.checkpoints.mixtures import with_partners
 from fs.checkpoints.names import is_staged, recognise
 from fs.checkpoints.records import SavedFile, replace
-from fs.checkpoints.undo import Scene, UndoRefusal, plan_undo
-from fs.checkpoints.writes import Kind, Write, Writer
 from fs.policy.rules import is_commit
+from fs.recovery.commits import with_commits
+from fs.recovery.comparison import Facts
+from fs.recovery.jobs import job_of
+from fs.recovery.last_save import decide
+from fs.recovery.mixtures import with_partners
+from fs.recovery.undo import Scene, UndoRefusal, plan_undo
+from fs.recovery.writes import Kind, Write, Writer
 from tests.cluster.generated.trees import DIRECTORY, TORN, below
 
 group_of = functools.cache(recognise)

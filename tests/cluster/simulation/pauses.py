@@ -24,7 +24,7 @@ import trio
 from fs.errors import CkptfsError
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
-from mount.launcher.job.upload_wait import awaits_store
+from mount.run.uploading.upload_wait import awaits_store
 from tests.cluster.simulation.test_flock import File, start_locks
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import ETCD, LINKS, PEERS, STORE, RemoteStore
@@ -201,7 +201,7 @@ async def hold_up(cluster, pause: Pause):
 
 
 async def upload_rest(node):
-    """Ends by the rule of mount.launcher.job.ending."""
+    """Ends by the rule of mount.run.uploading.drain."""
     while True:
         with contextlib.suppress(CkptfsError):
             answer = await node.ask("drain", timeout_s=2.0, confirm=True)

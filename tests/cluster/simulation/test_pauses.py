@@ -6,8 +6,8 @@ import itertools
 import pytest
 import trio
 
-from mount.launcher.job.problems import ProblemNews
 from mount.node.cluster import job_failures, names
+from mount.run.output.problems import ProblemNews
 from tests.cluster.simulation import pauses
 from tests.cluster.simulation.test_flock import File, start_locks
 from tests.support.tiers import mostly_long

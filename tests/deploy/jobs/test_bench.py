@@ -9,8 +9,8 @@ import subprocess
 
 import pytest
 
-from mount.cli.bench.report import MOUNT
-from mount.launcher.bench.verdict import BARE, COLD_LOAD, SAVE, START, STORED, SYNCED_SAVE
+from mount.bench.report import MOUNT
+from mount.bench.trial.verdict import BARE, COLD_LOAD, SAVE, START, STORED, SYNCED_SAVE
 from tests.deploy.jobs.test_containers import MAPPED_ROOT, RUN, UID, account
 from tests.support.slow_directory import SlowDirectory
 

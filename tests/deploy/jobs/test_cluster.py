@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from mount.config.settings import ConfigError
-from mount.launcher.job.step import JobStep, find_step, find_tasks
+from mount.run.scheduler.step import JobStep, find_step, find_tasks
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.support.waiting import wait_until
 

@@ -14,7 +14,7 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.upload.store_watch import INTERVAL_S
-from mount.launcher.job.earlier_start import catch_up
+from mount.run.restart.earlier_start import catch_up
 from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.s3.bucket import PREFIX, Bucket

@@ -9,7 +9,7 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import PREFIX
-from mount.launcher.job.earlier_cluster import _ClusterComparison, _EtcdTree
+from mount.run.restart.earlier_cluster import _ClusterComparison, _EtcdTree
 from replicator.metadata.records import Record
 from replicator.schema import StoredObjectRecord
 

@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from fs.upload.staging import BEING_WRITTEN
-from mount.cli.plain.job import read_job
-from mount.launcher.job.last_upload import LATE_NS, LONG_REST_S, LastUpload
+from mount.login.job import read_job
 from mount.protocol.answers import KeptSave, KeptSaves, UnsavedReport
+from mount.run.uploading.last_whole_save import LATE_NS, LONG_REST_S, LastUpload
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.support.waiting import wait_until

@@ -8,7 +8,7 @@ import time
 import click
 import pytest
 
-from mount.launcher.job.covering import require_directory, tool_warnings
+from mount.run.mounting.covering import require_directory, tool_warnings
 from tests.deploy.jobs.test_directory_is_truth import bare, start_all, start_on
 from tests.support import harness
 from tests.support.waiting import PROGRAM_S, wait_until

@@ -17,9 +17,9 @@ from trio.testing import MockClock
 
 from fs.checkpoints.records import Ending
 from mount.control.handlers import wait
-from mount.launcher.job import processes
 from mount.protocol.answers import AcceptAnswer, WaitAnswer
 from mount.protocol.requests import WaitRequest
+from mount.run.node import processes
 from tests.support.waiting import PROGRAM_S, wait_until
 
 SCRIPT = Path(__file__).parents[3] / "examples/deploy/slurm/job.sh"

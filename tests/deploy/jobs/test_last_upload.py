@@ -16,11 +16,11 @@ import time
 import pytest
 
 from mount.config.settings import Settings
-from mount.launcher.job.allocation import time_limit_s
-from mount.launcher.job.last_upload import LONG_REST_S, LastUpload
-from mount.launcher.job.upload_forecast import UploadForecast
-from mount.launcher.job.upload_wait import Standstill
 from mount.protocol.answers import KeptSave, KeptSaves
+from mount.run.scheduler.allocation import time_limit_s
+from mount.run.uploading.last_whole_save import LONG_REST_S, LastUpload
+from mount.run.uploading.upload_forecast import UploadForecast
+from mount.run.uploading.upload_wait import Standstill
 from tests.deploy.jobs.test_alone import SAVE
 from tests.deploy.jobs.test_containers import RUN, account
 from tests.support import harness

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mount.launcher.job import meeting
-from mount.launcher.job.step import find_step
+from mount.run.meeting import meeting
+from mount.run.scheduler.step import find_step
 from tests.deploy.jobs.test_alone import SAVE
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.deploy.jobs.test_launchers import LOOPBACK, board_of

@@ -18,12 +18,12 @@ from fs.storage.base import OWNER_KEY
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import Owner, Ownership, release_ended
 from mount.config.settings import ConfigError, check_node
-from mount.launcher.job import meeting
-from mount.launcher.job.boards import NotPrivate, board_in_store
-from mount.launcher.job.claim import release
-from mount.launcher.job.command import run
-from mount.launcher.job.meeting import Stage
-from mount.launcher.job.step import JobStep, find_step
+from mount.run.claiming.claim import release
+from mount.run.command import run
+from mount.run.meeting import meeting
+from mount.run.meeting.boards import NotPrivate, board_in_store
+from mount.run.meeting.meeting import Stage
+from mount.run.scheduler.step import JobStep, find_step
 from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.s3.bucket import PREFIX, Bucket

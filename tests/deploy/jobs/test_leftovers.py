@@ -15,7 +15,7 @@ import pytest
 
 from fs.checkpoints.records import pack, unpack
 from fs.storage.manifests import ListedFile, Manifest
-from mount.launcher.job.leftover_files import supersedes
+from mount.run.leftovers.leftover_files import supersedes
 from replicator.checkpoints.held_names import ORDER_BYTES, with_names
 from replicator.checkpoints.keys import Hold
 from tests.deploy.jobs.lib import Task

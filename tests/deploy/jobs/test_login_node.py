@@ -20,8 +20,8 @@ from fs.storage.intents import INTENTS, Intent, NameChange
 from fs.storage.manifests import ListedFile, Manifest, manifest_key, unfinished_key, write_record
 from fs.storage.ownership import Owner
 from mount.cli import main
-from mount.cli.plain.job import JobSight, JobWatch, read_job
-from mount.cli.plain_wait import outstanding
+from mount.cli.login_wait import outstanding
+from mount.login.job import JobSight, JobWatch, read_job
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.job_notes import DETAILS, EXIT, PULSE, PULSE_S, JobDetails, JobExit, JobPulse
 from tests.deploy.jobs.test_alone import HOURLY

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from mount.launcher.job.command import WATCH_S
+from mount.run.command import WATCH_S
 from tests.deploy.jobs.lib import JobSite, Task
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.deploy.jobs.test_directory_is_truth import TOOLS, bare

@@ -12,9 +12,9 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.request_metrics import MeteredStore
-from mount.launcher.job.boards import board_in_store
-from mount.launcher.job.kept_log import MAX_BYTES, MAX_LOGS, KeptLog
-from mount.launcher.job.problems import REPEAT_S, ProblemNews, problems_in
+from mount.run.meeting.boards import board_in_store
+from mount.run.output.kept_log import MAX_BYTES, MAX_LOGS, KeptLog
+from mount.run.output.problems import REPEAT_S, ProblemNews, problems_in
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.support.waiting import wait_until
 

@@ -15,10 +15,11 @@ import pytest
 from fs.errors import CkptfsError
 from fs.storage.base import StoreError, StoreFailed, StoreRefused
 from fs.storage.directory.store import DirectoryStore
-from mount.launcher.job import meeting, start_waits
-from mount.launcher.job.earlier_start import catch_up
-from mount.launcher.job.offers import RamOffer, plan_start
-from mount.launcher.job.start_waits import WaitNotice, patiently
+from mount.run.meeting import meeting
+from mount.run.node import start_waits
+from mount.run.node.start_waits import WaitNotice, patiently
+from mount.run.restart.earlier_start import catch_up
+from mount.run.restart.offers import RamOffer, plan_start
 from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_launchers import board_of, step_of
 from tests.deploy.jobs.test_warm_start import WARM, at_risk, finds, kill, read_on
@@ -146,7 +147,8 @@ def test_ram_counts_after_an_outage_of_an_hour(site, clock, monkeypatch):
 
 
 BLOCKED = """import os
-from mount.launcher.job import processes, start_waits
+from mount.run.node import processes
+from mount.run.node import start_waits
 start_waits.NOTICE_S = start_waits.SIGNAL_LOOK_S = 0.1
 processes.block_signals()
 with start_waits.watched_start("/fsx"):

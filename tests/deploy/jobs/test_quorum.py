@@ -14,11 +14,11 @@ import greenlet
 import pytest
 
 from mount.config.settings import Settings
-from mount.launcher.job.board_roll_call import VANISHED_S, BoardRollCall, runs_elastic_launcher
-from mount.launcher.job.meeting import Meeting, Stage
-from mount.launcher.job.quorum import DROPPED, TieBreak
-from mount.launcher.job.step import JobStep
-from mount.launcher.job.team import OUTAGE_LEASES
+from mount.run.meeting.meeting import Meeting, Stage
+from mount.run.scheduler.step import JobStep
+from mount.run.team.quorum import DROPPED, TieBreak
+from mount.run.team.roll_call import VANISHED_S, BoardRollCall, runs_elastic_launcher
+from mount.run.team.team import OUTAGE_LEASES
 from tests.cluster.network import net as networks
 from tests.deploy.jobs import lib
 from tests.deploy.jobs.test_alone import HOURLY, SAVE

@@ -16,8 +16,8 @@ from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.raft_log import WAL, RaftLog
 from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir
 from mount.daemon.bootstrap.tokens import JoinToken
-from mount.launcher.job.claim import ClaimEvidence, has_ended
-from mount.launcher.job.offers import Ram, RamOffer, plan_start
+from mount.run.claiming.claim import ClaimEvidence, has_ended
+from mount.run.restart.offers import Ram, RamOffer, plan_start
 from replicator.etcd import Etcd, Txn
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 from tests.support.nodes.memory_store import MemoryStore

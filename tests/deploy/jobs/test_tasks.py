@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from mount.launcher.job import meeting
-from mount.launcher.job.step import find_step, find_tasks
+from mount.run.meeting import meeting
+from mount.run.scheduler.step import find_step, find_tasks
 from tests.deploy.jobs.test_alone import SAVE
 from tests.deploy.jobs.test_containers import CONTAINER, MAPPED_ROOT, RUN, UID
 from tests.deploy.jobs.test_containers import account as account

@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from fs.storage.ownership import Owner, Ownership, release_ended
-from mount.launcher.job import claim
-from mount.launcher.job.allocation import allocated_nodes, job_of, own_variables
-from mount.launcher.job.entry import OtherStarts
-from mount.launcher.job.meeting import Stage, gather
-from mount.launcher.job.presence import StartNotes
-from mount.launcher.job.step import JobStep, find_step
-from mount.launcher.job.turns import Action, JobStart, Phase, choose_turn, phase_for
+from mount.run.claiming import claim
+from mount.run.claiming.entry import OtherStarts
+from mount.run.claiming.presence import StartNotes
+from mount.run.claiming.turns import Action, JobStart, Phase, choose_turn, phase_for
+from mount.run.meeting.meeting import Stage, gather
+from mount.run.scheduler.allocation import allocated_nodes, job_of, own_variables
+from mount.run.scheduler.step import JobStep, find_step
 from mount.system.run_dir import RunDir
 from tests.deploy.jobs.test_launchers import board_of
 from tests.support.nodes.memory_store import MemoryStore
@@ -49,7 +49,7 @@ def test_starts_without_names_may_be_one_job():
 
 
 def life(me, notes, acting, rng):
-    """Does what mount.launcher.job.entry does. Other starts act at each `yield`."""
+    """Does what mount.run.claiming.entry does. Other starts act at each `yield`."""
     shown, wants_mount = None, rng.random() < 0.8
     while True:
         others = [note for note in notes.values() if note.id != me.id]

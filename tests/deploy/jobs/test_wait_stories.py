@@ -8,7 +8,7 @@ import time
 import pytest
 
 from fs.errors import CkptfsError
-from mount.launcher.job import meeting
+from mount.run.meeting import meeting
 from tests.deploy.jobs.test_alone import HOURLY, SAVE
 from tests.deploy.jobs.test_cluster import with_etcd
 from tests.deploy.jobs.test_failed_node import is_stored

@@ -11,7 +11,7 @@ import subprocess
 
 import pytest
 
-from mount.launcher.job.claim import OVERDUE_S
+from mount.run.claiming.claim import OVERDUE_S
 from tests.deploy.jobs.lib import JobSite, Task
 from tests.deploy.jobs.test_alone import HOURLY
 from tests.s3.bucket import PREFIX, Bucket

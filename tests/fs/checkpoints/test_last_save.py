@@ -1,17 +1,17 @@
-"""Each rule of fs.checkpoints.last_save from both sides, and the processes that are no part of a job."""
+"""Each rule of fs.recovery.last_save from both sides, and the processes that are no part of a job."""
 
 from signal import SIGKILL, SIGSEGV, SIGTERM
 
 import pytest
 
-from fs.checkpoints.comparison import Facts
-from fs.checkpoints.jobs import job_of
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.last_save import decide
-from fs.checkpoints.mixtures import with_partners
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import replace
-from fs.checkpoints.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer
+from fs.recovery.comparison import Facts
+from fs.recovery.jobs import job_of
+from fs.recovery.last_save import decide
+from fs.recovery.mixtures import with_partners
+from fs.recovery.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer
 from tests.fs.checkpoints.replay import Call, Pace, Replay
 
 FAILURE = 1 << 8

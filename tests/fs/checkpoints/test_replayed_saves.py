@@ -4,13 +4,13 @@ import signal
 
 import pytest
 
-from fs.checkpoints.comparison import Facts
-from fs.checkpoints.jobs import job_of
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.last_save import decide
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import SMALL_BYTES
-from fs.checkpoints.writes import NODE_LOST
+from fs.recovery.comparison import Facts
+from fs.recovery.jobs import job_of
+from fs.recovery.last_save import decide
+from fs.recovery.writes import NODE_LOST
 from tests.fs.checkpoints.replay import Pace, Replay, recordings, with_slow_rank
 
 JOBS = recordings()

@@ -7,8 +7,8 @@ import pytest
 
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Habit, SavedFile, WholeSave, replace
-from fs.checkpoints.undo import Kept, Scene, UndoRefusal, plan_undo
-from fs.checkpoints.writes import Kind, Write
+from fs.recovery.undo import Kept, Scene, UndoRefusal, plan_undo
+from fs.recovery.writes import Kind, Write
 from tests.fs.checkpoints.test_last_save import PAIR, STEP, decided, played
 
 TORN, NO_COPY = PAIR + "...", "the earlier version of run/model.pt cannot return"

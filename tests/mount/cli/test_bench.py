@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from mount.cli.bench import file_io, metadata
-from mount.cli.bench.report import ARENA, CYCLE, MOUNT, SHM, Row, measures_table
-from mount.cli.bench.targets import PREFIX, Target, measure_rounds, temporary_directory
+from mount.bench.mounts import file_io, metadata
+from mount.bench.report import ARENA, CYCLE, MOUNT, SHM, Row, measures_table
+from mount.bench.targets import PREFIX, Target, measure_rounds, temporary_directory
 from tests.support.harness import REPO_ROOT, pid_alive
 from tests.support.waiting import DEADLINE_S, PROGRAM_S
 
@@ -91,7 +91,7 @@ def test_removes_directories_of_killed_benchmarks_only(tmp_path):
 
 
 def bench_command(mount, *arguments: str) -> list[str]:
-    code = "from mount.launcher.bench.command import bench; bench()"
+    code = "from mount.bench.command import bench; bench()"
     tiny = ["--size-mib", "4", "--rounds", "1", "--operations", "20", "--entries", "200"]
     return [sys.executable, "-c", code, str(mount.path), *tiny, "--no-torch", *arguments]
 

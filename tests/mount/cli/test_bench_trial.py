@@ -14,11 +14,11 @@ from fs.errors import CkptfsError
 from fs.storage.directory.listing import SCRATCH
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.ownership import Owned, Owner, Ownership
-from mount.cli.bench.report import MOUNT, Row
+from mount.bench.report import MOUNT, Row
+from mount.bench.trial import crew
+from mount.bench.trial.shard import BenchShard
+from mount.bench.trial.verdict import BARE, judge, memory_for
 from mount.cli.main import cli
-from mount.launcher.bench import crew
-from mount.launcher.bench.shard import BenchShard
-from mount.launcher.bench.verdict import BARE, judge, memory_for
 
 ALONE = crew.find_place({})
 

@@ -15,12 +15,12 @@ import click
 import pytest
 
 from mount import VERSION
-from mount.cli.calls import ask_worker
 from mount.cli.completion import SHELLS, VARIABLE
 from mount.cli.main import MODULES, cli, run
-from mount.cli.output import count_text
+from mount.console.output import count_text
 from mount.protocol import client
 from mount.protocol.answers import Answer, FileResult, Notice, ProcessedFiles, ResultBatch
+from mount.protocol.calls import ask_worker
 from mount.protocol.requests import VerifyRequest
 from mount.system.run_dir import RunDir
 from tests.support.harness import REPO_ROOT

@@ -7,9 +7,9 @@ from unittest import mock
 import click
 import pytest
 
+from mount import fstab
 from mount.cli import main
 from mount.cli.checkpoints import finder
-from mount.launcher.fstab import mount_helper
 from mount.system import run_dir
 from tests.support.harness import Mount
 
@@ -55,7 +55,7 @@ def test_each_repeated_option_is_a_list_or_gets_a_warning(capsys):
 
 
 def test_repeated_option_in_fstab_gets_a_warning(capsys):
-    assert "/b" in mount_helper.translate(["ckptfs", "/ckpt", "-o", "rw,disk=/a,disk=/b,ro"])
+    assert "/b" in fstab.translate(["ckptfs", "/ckpt", "-o", "rw,disk=/a,disk=/b,ro"])
     (line,) = capsys.readouterr().err.splitlines()
     assert "'disk' is repeated" in line
 

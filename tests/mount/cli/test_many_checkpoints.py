@@ -8,9 +8,10 @@ from unittest import mock
 import pytest
 
 from fs.types import PROVISIONAL
-from mount.cli import main, output
-from mount.cli.calls import entries
+from mount.cli import main
 from mount.cli.checkpoints import contents, finder, late_progress, ls
+from mount.console import output
+from mount.protocol.calls import entries
 from mount.system.run_dir import RunDir
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.harness import Mount

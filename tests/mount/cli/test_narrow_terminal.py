@@ -12,7 +12,7 @@ from multiprocessing import connection
 import pytest
 
 from mount.cli.main import MODULES, cli, run
-from mount.cli.output import coloured, short
+from mount.console.output import coloured, short
 from tests.cluster.conftest import NodeMaker
 from tests.support import harness
 from tests.support.waiting import DEADLINE_S

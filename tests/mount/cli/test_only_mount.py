@@ -6,7 +6,7 @@ import os
 import pytest
 
 from mount.cli.main import cli, run
-from mount.cli.output import only_mount
+from mount.console.output import only_mount
 from mount.system import mounts, run_dir
 
 

@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from mount.cli import calls, main
+from mount.cli import main
 from mount.cli.checkpoints import latest
 from mount.launcher import api
-from mount.protocol import client
+from mount.protocol import calls, client
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.harness import Mount
 

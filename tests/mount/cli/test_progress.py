@@ -12,7 +12,7 @@ import pytest
 
 from fs.integrity import scrubber
 from mount import lifecycle
-from mount.cli.progress import ProgressBar
+from mount.console.progress import ProgressBar
 from mount.monitoring.log_format import JsonFormatter, TextFormatter
 from mount.protocol import client
 from mount.protocol.answers import Notice, ReplicaProgress, StoreProgress

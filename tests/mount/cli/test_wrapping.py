@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from mount.cli import output
 from mount.cli.main import cli, run
+from mount.console import output
 from mount.doctor import command as doctor
 from mount.doctor.findings import judge_huge_tmpfs, judge_passthrough, warn
 

@@ -10,11 +10,11 @@ import pytest
 
 from fs.errors import CkptfsError
 from fs.policy.rules import Rule
+from mount import fstab
 from mount.config import active
 from mount.config.loader import load, load_all, load_with_overrides, variables
 from mount.config.reference import reference
 from mount.config.settings import ConfigError, Settings, parse_size
-from mount.launcher.fstab import mount_helper
 from mount.system import mounts, run_dir
 
 
@@ -65,22 +65,22 @@ def test_default_names_are_valid_and_differ() -> None:
 def test_mount_8_options() -> None:
     line = ["ckptfs", "/ckpt", "-o", "rw,size=8GiB,require_passthrough,nofail,x-systemd.after=a"]
     want = ["mount", "/ckpt", "--size", "8GiB", "--require-passthrough"]
-    assert mount_helper.translate(line) == want
-    assert mount_helper.translate(["fast", "/ckpt", "-o", "rw"]) == [
+    assert fstab.translate(line) == want
+    assert fstab.translate(["fast", "/ckpt", "-o", "rw"]) == [
         "mount",
         "/ckpt",
         "--name",
         "fast",
     ]
-    assert mount_helper.translate(["ckptfs", "/c", "-n", "-t", "fuse.ckptfs"]) == ["mount", "/c"]
+    assert fstab.translate(["ckptfs", "/c", "-n", "-t", "fuse.ckptfs"]) == ["mount", "/c"]
     with pytest.raises(CkptfsError, match="usage"):
-        mount_helper.translate(["/ckpt"])
+        fstab.translate(["/ckpt"])
 
 
 def test_mount_8_store_options() -> None:
     line = ["ckptfs", "/c", "-o", "durable=s3://bucket/run-7,s3_endpoint=http://store:9000"]
     want = ["mount", "/c", "--durable", "s3://bucket/run-7", "--s3-endpoint", "http://store:9000"]
-    assert mount_helper.translate(line) == want
+    assert fstab.translate(line) == want
 
 
 DURABLE = """durable = "s3://bucket/run"

@@ -16,12 +16,12 @@ import pytest
 from fs.errors import CkptfsError
 from fs.policy.durations import InvalidDuration, parse_duration_s
 from fs.policy.rules import Policy, Rule, parse_persist, parse_retain
-from mount.cli.output import Duration, duration_text
+from mount import fstab
 from mount.config.loader import load_all, load_with_overrides, variables
 from mount.config.settings import ConfigError, parse_size
 from mount.config.spellings import normalise
+from mount.console.output import Duration, duration_text
 from mount.gateway import dcp_metadata
-from mount.launcher.fstab import mount_helper
 from tests.support.harness import Mount
 
 SAMPLE = 'size = "1Gi"\nmode = 1777\nlease_s = "1m"\n[[rules]]\npath = "é/*.{pt,bin}"\nretain = "30 days"'
@@ -231,22 +231,22 @@ def test_damaged_files_load_or_get_a_config_error(load):
     ],
 )
 def test_fstab_options_are_honoured(options, flags):
-    assert mount_helper.translate(["ckptfs", "/c", *options.split()])[2:] == flags.split()
+    assert fstab.translate(["ckptfs", "/c", *options.split()])[2:] == flags.split()
 
 
 @pytest.mark.parametrize("source", ["S3://bucket/run", "/data/store", "~/store"])
 def test_source_in_fstab_names_the_store(source):
-    assert mount_helper.translate([source, "/c"])[2:] == ["--durable", source]
+    assert fstab.translate([source, "/c"])[2:] == ["--durable", source]
 
 
 @pytest.mark.parametrize("name", ["sync", "remount", "umask", "lease_s", "nofial", "size"])
 def test_fstab_options_are_refused_by_name(name):
     with pytest.raises(CkptfsError, match=f"option '{name}'"):
-        mount_helper.translate(["ckptfs", "/c", "-o", f"cluster=etcd://a,{name}"])
+        fstab.translate(["ckptfs", "/c", "-o", f"cluster=etcd://a,{name}"])
 
 
 def test_options_that_are_not_applied_are_named(capsys):
-    assert mount_helper.translate(["ckptfs", "/c", "-so", "suid,sync"]) == ["mount", "/c"]
+    assert fstab.translate(["ckptfs", "/c", "-so", "suid,sync"]) == ["mount", "/c"]
     assert capsys.readouterr().err.count("is not applied") == 2
 
 
@@ -255,15 +255,15 @@ def test_fstab_options_reach_the_kernel():
     mount = Mount.prepare()
     line = [mount.name, str(mount.path), "-o", "size=64Mi,noexec,uid=7,mode=1777"]
     try:
-        mount.cli(*mount_helper.translate([*line, "-f"]))
+        mount.cli(*fstab.translate([*line, "-f"]))
         assert not os.path.ismount(mount.path)
-        mount.cli(*mount_helper.translate(line))
+        mount.cli(*fstab.translate(line))
         assert (mount.path.stat().st_uid, mount.path.stat().st_mode) == (7, 0o41777)
         program = shutil.copy("/bin/true", mount.path)
         with pytest.raises(PermissionError):
             subprocess.run([program], check=True)
         mount.umount(discard=False)
-        mount.cli(*mount_helper.translate([*line, "-o", "ro"]))
+        mount.cli(*fstab.translate([*line, "-o", "ro"]))
         with pytest.raises(OSError, match="Read-only"):
             os.unlink(program)
     finally:

@@ -3,7 +3,7 @@
 import random
 import stat
 
-from fs.checkpoints.writes import Kind, Write
+from fs.recovery.writes import Kind, Write
 from replicator.fallback.plan import File, Offer, find_units, plan_unit
 from replicator.metadata.origins import Origin, pack_origin
 from replicator.metadata.previous_logs import PreviousCopy

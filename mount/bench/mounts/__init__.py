@@ -1,0 +1,1 @@
+"""Benchmarks of a mount, of its store and of a cluster."""

@@ -1,0 +1,1 @@
+"""The trial of a plain directory, with and without `ckptfs run`."""

@@ -1,0 +1,1 @@
+"""The lines, tables and progress bars of all commands."""

@@ -1,0 +1,217 @@
+"""Reads what a directory store says about its last job.
+
+Invariant: the clocks of two machines may differ, so an age only chooses words. `JobWatch` decides by changes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from fs.checkpoints.names import is_log
+from fs.storage.base import HIDDEN
+from fs.storage.ownership import EXPIRED_S, Owner
+from fs.storage.process import Process
+from mount.console.output import duration_text
+from mount.protocol.answers import UnsavedReport
+from mount.protocol.calls import path_of
+from mount.protocol.job_notes import (
+    DETAILS,
+    EXIT,
+    PULSE,
+    JobDetails,
+    JobExit,
+    JobPulse,
+    hidden_folder,
+    read_note,
+)
+
+POLL_S = 1.0
+SILENT_S = 40.0  # each owner renews its claim sooner
+SKEW_S = 5.0
+OBSOLETE_NS = 600 * 10**9
+State = Literal["running", "silent", "unfinished", "ended", "unknown"]
+
+
+class JobSight(NamedTuple):
+    """The records of a store at one moment. *looked_ns*: the time of the pulse; 0 if there is none.
+
+    *has_died*: its process was on this machine, and has ended. *is_alive*: its records were seen to change.
+    *exit*: the note of its end, if that still counts.
+    """
+
+    owner: Owner | None = None
+    pulse: JobPulse | None = None
+    looked_ns: int = 0
+    details: JobDetails | None = None
+    has_died: bool = False
+    is_alive: bool = False
+    exit: JobExit | None = None
+
+    @property
+    def state(self) -> State:
+        if self.owner is None:
+            return "unknown"
+        if self.owner.released:
+            return "unfinished" if self.looked_ns else "ended"
+        if self.has_died or (self.exit and not self.is_alive):
+            return "unfinished"
+        age_s = _age_s(max(self.owner.renewed_ns, self.looked_ns))
+        return "running" if self.is_alive or (age_s is not None and age_s < SILENT_S) else "silent"
+
+    @property
+    def recency(self) -> tuple[bool, int]:
+        is_active = self.state in ("running", "unknown")
+        return is_active, self.owner.renewed_ns if self.owner else 0
+
+    @property
+    def age_s(self) -> float | None:
+        """The age of the information; None if it is unknown."""
+        if self.owner is None:
+            return None
+        age_s = _age_s(self.looked_ns if self.pulse else self.owner.renewed_ns)
+        return None if self.is_alive and (age_s or 0) >= SILENT_S else age_s
+
+    def pending(self, key: str) -> list[UnsavedReport]:
+        """Returns the listed changes at or below a key; "." is the top."""
+        changes = self.details.unsaved if self.details and self.pulse else []
+        return [one for one in changes if key == "." or f"{one.key}/".startswith(f"{key}/")]
+
+    @property
+    def knows_pending(self) -> bool:
+        """Whether `pending` has all changes of the last look."""
+        return bool(self.pulse and self.details and not self.details.is_partial)
+
+    def may_lack_saves(self, key: str) -> bool:
+        """Returns whether the last look has seen changes at or below a key, other than of logs, or cannot tell."""
+        if self.knows_pending:
+            return any(not is_log(change.key) for change in self.pending(key))
+        if self.pulse is not None:
+            return self.pulse.waiting_since_ns is not None
+        return self.state != "ended"
+
+    @property
+    def name(self) -> str:
+        return self.pulse.name if self.pulse else self.owner.name if self.owner else ""
+
+    @property
+    def losses(self) -> list[str]:
+        """The warning about the nodes that the job has lost, if any."""
+        if self.exit is None or not (nodes := self.exit.lost_nodes):
+            return []
+        return [f"the last job has lost node{'s' * (len(nodes) > 1)} {', '.join(nodes)}"]
+
+    @property
+    def warnings(self) -> list[str]:
+        return self.losses + (self.details.problems if self.details else [])
+
+    def describe(self) -> str:
+        """Returns the state, and the age of that information."""
+        when = "at an unknown time (the clocks differ)"
+        if (age_s := self.age_s) is not None:
+            when = f"{duration_text(age_s)} ago"
+        return {
+            "running": f"{self.name} is running, and last reported {when}",
+            "silent": f"{self.name} was killed or hangs, and last reported {when}",
+            "unfinished": f"{self.name} has ended without its last upload, and last reported {when}",
+            "ended": f"no job is running; the last one ended {when}",
+            "unknown": "cannot tell whether a job is running: its claim is private, missing or damaged",
+        }[self.state]
+
+    def as_json(self, key: str) -> dict[str, Any]:
+        unsaved = [
+            {"path": path_of(one.key), "size_bytes": one.size_bytes, "state": one.state}
+            for one in self.pending(key)
+        ]
+        return {
+            "state": self.state,
+            "name": self.name,
+            "age_s": self.age_s,
+            "unsaved": unsaved if self.knows_pending or self.state == "ended" else None,
+            "warnings": self.warnings,
+        }
+
+
+def _age_s(at_ns: int) -> float | None:
+    age_s = (time.time_ns() - at_ns) / 1e9
+    return max(0.0, age_s) if age_s > -SKEW_S else None
+
+
+def read_job(store: Path) -> JobSight:
+    try:
+        with hidden_folder(store) as folder:
+            pulse, looked_ns = read_note(folder, PULSE, JobPulse)
+            details, _ = read_note(folder, DETAILS, JobDetails)
+            end, _ = read_note(folder, EXIT, JobExit)
+            owner, _ = read_note(folder, "owner", Owner)
+    except OSError:
+        return JobSight()
+    if owner is None:
+        return JobSight()
+    if pulse is not None and pulse.owner_id != owner.id:
+        # A restart has not reported yet, or an owner has followed that writes no notes.
+        pulse, looked_ns = None, 0 if owner.renewed_ns > looked_ns + OBSOLETE_NS else -1
+    if details is not None:
+        is_behind = pulse and (details.writer != pulse.writer or details.serial < pulse.serial)
+        if is_behind or not owner.id.startswith(details.owner_id):
+            details = None
+        elif "+" in owner.id:
+            details.problems = []  # a rollback has followed (mount.login.claim)
+    if end is not None and (end.owner_id, end.renewed_ns) != (owner.id, owner.renewed_ns):
+        end = None
+    has_died = False
+    with contextlib.suppress(OSError):
+        # with hidepid, the processes of other users seem to have ended
+        if details and owner.process and owner.process.is_visible_from(Process.of(os.getpid())):
+            has_died = not owner.process.is_running()
+    return JobSight(owner, pulse, looked_ns, details, has_died, exit=end)
+
+
+def read_marks(root: Path) -> set[tuple[str, int]]:
+    """Returns the marks of jobs with their times. Unlike a claim, they also show jobs that start or have no mount."""
+    with hidden_folder(root) as folder:
+        names = (name for name in os.listdir(root / HIDDEN) if name.startswith(("start.", "bare.")))
+        return {(name, read_note(folder, name, object)[1]) for name in names}
+
+
+def has_direct_job(root: Path) -> bool:
+    """Returns whether a job without a mount has recently given a sign of life. It reports no files."""
+    with contextlib.suppress(OSError):
+        times_ns = (at_ns for name, at_ns in read_marks(root) if name.startswith("bare."))
+        return any((_age_s(at_ns) or 0) < SILENT_S for at_ns in times_ns)
+    return False
+
+
+class JobWatch:
+    """Follows the records of a job from *first* on. Pure.
+
+    `fresh_ns`: the time of the job's first look that provably began after *first*; None before that.
+    """
+
+    def __init__(self, first: JobSight, now_s: float) -> None:
+        self.job = first
+        self.has_changed = False
+        self.fresh_ns: int | None = None
+        self._pulses = 0
+        self._changed_s = self._now_s = now_s
+
+    def add(self, job: JobSight, now_s: float) -> None:
+        before, self.job, self._now_s = self.job, job, now_s
+        if (job.owner, job.looked_ns) != (before.owner, before.looked_ns):
+            self.has_changed, self._changed_s = True, now_s
+        if not (job.pulse and before.pulse and job.pulse.writer == before.pulse.writer):
+            self._pulses, self.fresh_ns = 0, None
+        elif job.looked_ns != before.looked_ns:
+            self._pulses += 1
+            if self._pulses == 2:  # the look of the first one may have begun earlier
+                self.fresh_ns = job.looked_ns
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the owner has been silent for so long that the next job would take the store."""
+        owner = self.job.owner
+        is_expired = self.job.pulse is not None or owner is None or not owner.is_recent()
+        return self._now_s - self._changed_s >= (SILENT_S if is_expired else EXPIRED_S)

@@ -1,0 +1,231 @@
+"""Answers the requests of commands from a directory store, in place of a worker.
+
+Invariants:
+- It reads with the rights of the user, and lists only what the directory has now.
+- The notes of a job that no longer reports can speak against a checkpoint, but never for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import stat
+import time
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from fs.checkpoints.aside import ROLLBACK, folder_name
+from fs.checkpoints.names import ASIDE, has_temporary, is_log
+from fs.storage.base import ABSENT, HIDDEN, ObjectMissing, StoreError
+from fs.storage.directory.directories import STAGING
+from fs.storage.directory.listing import SCRATCH
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.intents import INTENTS, Intent, NameChange
+from fs.storage.manifests import (
+    LESSONS_KEY,
+    UNFINISHED,
+    ListedFile,
+    Manifest,
+    list_records,
+    manifest_key,
+    read_record,
+)
+from mount.console.output import say_remark
+from mount.login.job import read_job
+from mount.protocol.answers import AsideAnswer, CheckpointsAnswer, DoubtedFile, FileReport
+from mount.protocol.calls import UNREADABLE, WithoutMount, path_of
+from mount.protocol.errors import CommandError, Denied, NoSuchFile, Unsupported
+from mount.protocol.requests import AnswerT, AsideRequest, CheckpointsRequest, Request
+
+MAX_RECORDS = 1000
+HALF_CUT = "the upload of this save has not changed all its names"
+MIXTURE = "only some files of the last whole save were replaced"
+_KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
+T = TypeVar("T")
+
+
+class PlainStore(WithoutMount):
+    """The store in the directory *root*, with the records that it had at their first use."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(HIDDEN, root)
+        self.root = root
+        self.job = read_job(root)
+        self.objects = DirectoryStore(str(root))
+
+    def mountpoint(self) -> str:
+        return str(self.root)
+
+    def is_own(self) -> bool:
+        return os.getuid() == 0  # others may change only their own files
+
+    def relative(self, path: str) -> str:
+        return os.path.relpath(os.path.realpath(path), self.root)
+
+    def tell_job(self, key: str, *, quiet: bool) -> dict[str, Any]:
+        if self.job.state != "ended" and not quiet:
+            more = "; it may have newer files than the directory" * self.job.may_lack_saves(key)
+            say_remark(f"ckptfs: {self.job.describe()}{more}")
+        return {"job": self.job.as_json(key)}
+
+    def was_never_mounted(self) -> bool:
+        """Returns whether only jobs that run directly on the directory have left records."""
+        with contextlib.suppress(OSError):
+            names = os.listdir(self.path)
+            return all(
+                name.startswith(("bare.", "jobs-", "tmp", "meta", "probes")) for name in names
+            )
+        return False
+
+    def why_behind(self, key: str) -> str:
+        if self.job.state == "unknown" and self.was_never_mounted():
+            return ""
+        is_reported = self.job.state in ("running", "ended")
+        return "" if is_reported and not self.job.may_lack_saves(key) else self.job.describe()
+
+    def entries(self, relative: str) -> Iterator[FileReport]:
+        path = self.local_path(relative)
+        try:
+            if not stat.S_ISDIR((status := os.lstat(path)).st_mode):
+                yield _report(path, status)
+                return
+            with os.scandir(path) as listing:
+                for entry in listing:
+                    if entry.name != HIDDEN and not entry.name.startswith((STAGING, SCRATCH)):
+                        with contextlib.suppress(FileNotFoundError):
+                            yield _report(entry.path, entry.stat(follow_symlinks=False))
+        except (FileNotFoundError, NotADirectoryError):
+            raise NoSuchFile(f"no such file: {relative}") from None
+        except PermissionError:
+            raise Denied(f"permission denied: {relative}") from None
+        except OSError as error:
+            raise CommandError(f"{relative}: {error.strerror}") from None
+
+    def answer(self, request: Request[AnswerT]) -> AnswerT:
+        if isinstance(request, CheckpointsRequest):
+            return cast("AnswerT", self.facts)
+        if isinstance(request, AsideRequest):
+            return cast("AnswerT", AsideAnswer(self._make_aside()))
+        raise Unsupported(f"this needs a mount: ckptfs run --over {self.root} -- ckptfs ...")
+
+    def _make_aside(self) -> str:
+        folder = folder_name(time.time_ns(), ROLLBACK)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(self.root / ASIDE)
+        top = os.open(self.root / ASIDE, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            os.mkdir(folder.split("/")[1], 0o755, dir_fd=top)
+        finally:
+            os.close(top)
+        return folder
+
+    @cached_property
+    def facts(self) -> CheckpointsAnswer:
+        facts, lessons = CheckpointsAnswer(), self._record(LESSONS_KEY, Manifest)
+        facts.rotated += lessons.rotated if lessons else ()
+        self._add_notes(facts)
+        for intent in filter(None, self.intents):
+            files = [
+                change
+                for change in intent.changes
+                if change.meta and change.offset is None and not is_log(change.key)
+            ]
+            left = [change for change in files if self._is_left(change)]
+            facts.writing += [change.key for change in left if not self._status(change.key)]
+            if 0 < len(left) < len(files):
+                facts.writing += [change.key for change in left]
+                facts.doubts += [DoubtedFile(change.key, HALF_CUT) for change in files]
+        for mark in self._records(UNFINISHED, Manifest) if self.job.state != "ended" else ():
+            if (
+                mark
+                and mark.is_fixed
+                and (safe := self._record(manifest_key(mark.series), Manifest))
+            ):
+                saved = [
+                    file for file in safe.files if file.spare and file.path not in safe.carried
+                ]
+                if len(set(map(self._has, saved))) > 1:
+                    facts.doubts += [DoubtedFile(file.path, MIXTURE) for file in saved]
+        return facts
+
+    def _add_notes(self, facts: CheckpointsAnswer) -> None:
+        if (details := self.job.details) is None:
+            return
+        noted, is_running = details.facts, self.job.state == "running"
+
+        def is_unchanged(key: str) -> bool:
+            status = self._status(key)
+            return status is not None and status.st_mtime_ns <= details.looked_ns
+
+        def is_stored(key: str) -> bool:
+            return is_running and not self.job.may_lack_saves(key) and is_unchanged(key)
+
+        facts.rules, facts.rewritten, facts.added = noted.rules, noted.rewritten, noted.added
+        facts.rotated += noted.rotated
+        facts.uncommitted = list(filter(is_unchanged, noted.uncommitted))
+        facts.whole = list(filter(is_stored, noted.whole))
+        facts.committed = list(filter(is_stored, noted.committed))
+        # After a forced cut, the directory has step_5/model.pt, and step_5/optim.pt is still in RAM.
+        facts.writing += [
+            change.key
+            for change in self.job.pending(".")
+            if change.state == "writing" or (change.size_bytes and change.state != "skipped")
+            if not (is_log(change.key) or has_temporary(change.key) or self._status(change.key))
+        ]
+
+    @cached_property
+    def intents(self) -> list[Intent | None]:
+        """The cuts whose names may have begun to change; None for one that this user cannot read."""
+        return [one for one in self._records(INTENTS, Intent) if one is None or one.is_whole]
+
+    def _is_left(self, change: NameChange) -> bool:
+        try:
+            return self.objects.head(change.key).etag == change.before != ABSENT
+        except ObjectMissing:
+            return True
+        except StoreError:
+            return False  # the file cannot be read either
+
+    def _has(self, file: ListedFile) -> bool:
+        if (status := self._status(file.path)) is None or status.st_size != file.size:
+            return False
+        return status.st_mtime_ns in (file.mtime_ns, file.mtime_ns // 10**9 * 10**9)  # Lustre
+
+    def _status(self, key: str) -> os.stat_result | None:
+        with contextlib.suppress(OSError, ValueError):
+            return os.lstat(self.local_path(path_of(key)))
+        return None
+
+    def _record(self, key: str, kind: type[T]) -> T | None:
+        with contextlib.suppress(StoreError):
+            return read_record(self.objects, key, kind)
+        return None
+
+    def _records(self, prefix: str, kind: type[T]) -> Iterator[T | None]:
+        with contextlib.suppress(StoreError):
+            for key in itertools.islice(list_records(self.objects, prefix), MAX_RECORDS):
+                yield self._record(key, kind)
+
+
+def _report(path: str, status: os.stat_result) -> FileReport:
+    kind = _KINDS.get(stat.S_IFMT(status.st_mode), "other")
+    is_file, state = kind == "file", ""
+    if is_file:
+        is_own = status.st_uid == os.getuid() and status.st_mode & stat.S_IRUSR
+        state = "remote" if is_own or os.access(path, os.R_OK) else UNREADABLE
+    return FileReport(
+        name=os.fsencode(os.path.basename(path)),
+        kind=kind,
+        ino=status.st_ino,
+        size_bytes=status.st_size,
+        memory_bytes=0,
+        generation=0,
+        mtime_ns=status.st_mtime_ns,
+        links=status.st_nlink,
+        state=state,
+        durable=is_file,
+        store="durable" * is_file,
+    )

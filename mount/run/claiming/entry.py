@@ -1,0 +1,289 @@
+"""Lets a start enter a covered directory that other jobs and steps may use (mount.run.claiming.turns).
+
+    place.SESSION.NODE=PLACE=FREE    FREE is 1 if no start has the lock of that place
+    turn.SESSION.ACTION=RUNNING      the decision. RUNNING: the session to join
+
+Invariants:
+- The first node decides for all, before any takes a lock or touches its RAM.
+- A start shows its note before the look on which it acts. So of two simultaneous starts, at least one sees the other.
+- A free lock proves the end of a start only if that had mounted before the lock was tried.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import random
+import secrets
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from fs.errors import CkptfsError
+from fs.storage.process import Process
+from mount.console.output import say_error, say_warnings
+from mount.run.claiming.claim import JobClaim, Silence, place_of
+from mount.run.claiming.presence import BEAT_S, Sighting, StartNotes, StartPresence
+from mount.run.claiming.turns import Action, JobStart, Phase, Turn, choose_turn, phase_for
+from mount.run.meeting.boards import ERRORS, make_hidden
+from mount.run.meeting.meeting import Meeting, Stage, pauses
+from mount.run.node import places
+from mount.run.node.processes import pause_start
+from mount.run.node.start_waits import NOTICE_S, Stopwatch, WaitNotice, is_outage
+from mount.run.scheduler.allocation import job_of, restarts_of
+from mount.run.scheduler.step import JobStep
+from mount.system.run_dir import RunDir
+
+if TYPE_CHECKING:
+    from mount.run.claiming.owner_uploads import OwnerUploads
+
+POLL_S, KNOCK_S = 1.0, 5.0
+CATCH_UP_S = 120.0  # a rule may delay an upload for an hour
+_AWAITED = {
+    Phase.ASKING: "to mount",
+    Phase.STARTING: "to mount",
+    Phase.RUNNING: "to answer, and to upload its closed files",
+    Phase.STOPPING: "to end after its signal",
+    Phase.UPLOADING: "to upload its last files",
+}
+
+
+class OtherStarts:
+    """Follows the starts in *notes* that matter to *me*. Create it before the nodes meet.
+
+    `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist,
+    with the time of that proof.
+    """
+
+    def __init__(self, notes: StartNotes, me: JobStart, claim: JobClaim) -> None:
+        self._notes = notes
+        self._me = me
+        self._claim = claim
+        self._silences: dict[str, Silence] = {}
+        self.paused: dict[str, float] = {}
+        self._knock_s = 0.0
+        self.earlier: set[str] = set()
+        with contextlib.suppress(OSError):
+            self.earlier = {start.id for start in self._look() if start.has_mounted}
+
+    @property
+    def alive(self) -> set[str]:
+        beating = {
+            name for name, one in self._silences.items() if one.was_broken_within(2 * BEAT_S)
+        }
+        return beating | self.paused.keys()
+
+    def _look(self) -> list[JobStart]:
+        starts = []
+        for sighting in self._notes.read(self._me.job):
+            if sighting.start.id == self._me.id:
+                continue
+            if self._has_ended(sighting):
+                self._notes.remove(sighting.start)
+            else:
+                starts.append(sighting.start)
+        return starts
+
+    def _has_ended(self, sighting: Sighting) -> bool:
+        start, me = sighting.start, self._me
+        if start.is_of_job(me) and start.restarts < me.restarts:
+            return True  # Slurm has requeued the job
+        if start.process and me.process and start.process.has_ended_for(me.process):
+            return True
+        silence = self._silences.setdefault(start.id, Silence())
+        silence.note(sighting.touched_s)
+        if (
+            silence.is_overdue
+            and time.monotonic() < self.paused.get(start.id, -math.inf) + NOTICE_S / 2
+        ):
+            return False  # each knock stays in the backlog of a paused node
+        self.paused.pop(start.id, None)
+        if silence.is_overdue and start.has_mounted and self._claim.is_paused_at(start.places):
+            # Slurm has suspended it, and given its node to this job
+            self.paused[start.id] = time.monotonic()
+            return False
+        return silence.is_overdue
+
+    def find(self, free: set[str]) -> list[JobStart]:
+        """Returns those that have not ended. *free*: the places of this start without a lock. Raises OSError."""
+        starts = self._look()
+        doubted = [one for one in starts if one.has_mounted and one.id not in self.alive]
+        if doubted and time.monotonic() > self._knock_s:
+            for start in doubted:
+                unlocked = free if start.id in self.earlier else set()
+                if start.places <= unlocked or self._claim.has_ended_at(start.places, unlocked):
+                    self._notes.remove(start)
+                    starts.remove(start)
+            self._knock_s = time.monotonic() + KNOCK_S
+        return starts
+
+
+class JobEntry:
+    """One node's way into *directory*. Create it before the nodes meet."""
+
+    def __init__(
+        self,
+        directory: Path,
+        run: RunDir,
+        claim: JobClaim,
+        presence: StartPresence,
+        step: JobStep | None,
+    ) -> None:
+        self._directory = directory
+        self._run = run
+        self._claim = claim
+        self._notes = StartNotes(directory)
+        job, restarts = job_of(os.environ, step), restarts_of(os.environ)
+        self._me = JobStart(secrets.token_hex(8), job, restarts, process=Process.of(os.getpid()))
+        self._others = OtherStarts(self._notes, self._me, claim)
+        self._presence = presence
+        self._uploads: OwnerUploads | None = None
+        self._catch_up_until_s = 0.0
+
+    def take_turn(
+        self, meeting: Meeting | None, *, why_bare: str, takes_over: bool
+    ) -> tuple[Action, Meeting | None]:
+        """Returns the action of all nodes, and the meeting of their cluster. Raises CkptfsError, OSError.
+
+        *why_bare*: why it would not mount even in a free directory, or "".
+        """
+        if meeting is not None and meeting.is_late:
+            return Action.JOIN, meeting
+        with contextlib.ExitStack() as leaving:
+            if meeting is not None:
+                leaving.callback(meeting.close, set())
+            offers = self._exchange_places(meeting)
+            if meeting is None or meeting.is_first:
+                session = meeting.session if meeting and meeting.step.job_nodes else ""
+                self._me = replace(self._me, places=frozenset(offers), session=session)
+                free = {place for place in offers if offers[place]}
+                turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting, free, why_bare)
+                action, session = turn.action, turn.cause.session if turn.cause else ""
+                self._announce(turn, why_bare)
+                if meeting is not None:
+                    meeting.post("turn", f"{action.value}={session}")
+            if meeting is None:
+                return action, None
+            whom = f"node {meeting.first}, which looks for other jobs in {self._directory}"
+            _await(meeting, whom, lambda: bool(meeting.posted("turn")))
+            word, _, session = min(meeting.posted("turn")).partition("=")
+            action = Action(word)
+            if action in (Action.MOUNT, Action.CONTEND):
+                leaving.pop_all()
+                return action, meeting
+            return action, meeting.joined(session) if action is Action.JOIN else None
+
+    def _exchange_places(self, meeting: Meeting | None) -> dict[str, bool]:
+        """Returns whether the place of each node is free. Only the first node learns those of the others."""
+        is_free, place = places.is_free(self._run), place_of(self._run)
+        if meeting is None:
+            return {place: is_free}
+        meeting.post("place", f"{meeting.node}={place}={is_free:d}")
+        if meeting.is_first:
+            _await(
+                meeting,
+                "the other nodes",
+                lambda: len(meeting.posted("place")) >= len(meeting.nodes),
+            )
+        offers = (words.split("=") for words in meeting.posted("place"))
+        return {place: free == "1" for _, place, free in offers}
+
+    def _decide(self, meeting: Meeting | None, free: set[str], why_bare: str) -> Turn:
+        with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
+            if not self._notes.path.exists():
+                make_hidden(self._claim.store)
+        notice, shown = WaitNotice(3 * BEAT_S), None
+        failing = Stopwatch()
+        for pause_s in pauses():
+            try:
+                others = self._others.find(free)
+            except OSError as error:
+                # NFS also answers ESTALE for a note that was just replaced
+                if not is_outage(error, failing.look()):
+                    break
+                notice.update(f"the store ({error})")
+                pause_start(POLL_S)
+                continue
+            failing = Stopwatch()
+            turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
+            action, cause = turn
+            # train.py saves step_500, and submits its evaluation or its successor
+            is_paused = cause is not None and cause.id in self._others.paused
+            if self._awaits_uploads(cause) and action is Action.BARE and not is_paused:
+                action = Action.WAIT
+            was_shown, shown = shown, phase_for(action)
+            self._presence.show(shown and replace(self._me, phase=shown))
+            if shown is not None and shown is not was_shown:
+                continue
+            if cause is None or action in (Action.BARE, Action.CONTEND):
+                return turn
+            if action is Action.JOIN and meeting and meeting.ask_to_join(cause.session):
+                return turn
+            if action is Action.JOIN and meeting is not None:
+                meeting.pause(notice, self._awaited(cause), 0)  # the board may refuse the request
+            notice.update(self._awaited(cause))
+            pause_start(min(pause_s, POLL_S) * random.uniform(0.5, 1))
+        return Turn(Action.CONTEND)
+
+    def _awaits_uploads(self, other: JobStart | None) -> bool:
+        """Looks at the uploads of a start. Returns whether this one waits for files that were closed before it."""
+        if other is None or other.id not in self._others.earlier:
+            return False
+        if self._uploads is None:
+            from mount.run.claiming.owner_uploads import OwnerUploads  # slow to import
+
+            self._uploads = OwnerUploads(self._directory)
+            self._catch_up_until_s = time.monotonic() + CATCH_UP_S
+        self._uploads.look()
+        return not self._uploads.has_caught_up() and time.monotonic() < self._catch_up_until_s
+
+    def _name(self, other: JobStart) -> str:
+        if other.is_of_job(self._me):
+            return "another step of this job"
+        return f"job {other.job}" if other.job else "another job"
+
+    def _awaited(self, other: JobStart) -> str:
+        is_sibling = other.phase is Phase.RUNNING and other.is_of_job(self._me)
+        aim = "to answer" if is_sibling else _AWAITED.get(other.phase, "to answer")
+        progress = self._uploads.progress() if self._uploads and not is_sibling else ""
+        return f"{self._name(other)} in {self._directory} {aim}{progress}"
+
+    def _announce(self, turn: Turn, why_bare: str) -> None:
+        """Tells the other starts and the user."""
+        action, cause = turn
+        if action is Action.JOIN and cause is not None:
+            self._me = replace(self._me, session=cause.session)
+        phase = {Action.BARE: Phase.BARE, Action.CONTEND: None}.get(action, Phase.STARTING)
+        self._presence.keep(self._me, phase)
+        if action is Action.MOUNT:
+            with contextlib.suppress(OSError):
+                self._notes.remove_forgotten()
+        elif action is Action.BARE:
+            if cause is not None:
+                does = (
+                    "does so" if cause.phase is Phase.BARE else "has the mount, and shares no locks"
+                )
+                why_bare = f"{self._name(cause)} {does}; a directory of its own would give this job the speed"
+            say_error(f"running directly on {self._directory}, because {why_bare}")
+            is_earlier = cause is not None and cause.id in self._others.earlier
+            if is_earlier and self._uploads and not self._uploads.has_caught_up():
+                remedy = "to read one, run `ckptfs wait PATH` first"
+                say_warnings([f"the directory may lack the newest files of that job; {remedy}"])
+
+
+def _await(meeting: Meeting, whom: str, is_done: Callable[[], bool]) -> None:
+    """Raises CkptfsError."""
+    notice = WaitNotice(NOTICE_S / 2)
+    for pause_s in pauses():
+        left = meeting.at(Stage.LEFT)
+        if left:
+            meeting.refresh()  # a listing is no snapshot
+        if is_done():
+            return
+        if left:
+            raise CkptfsError(f"node {min(left)} could not start; see its message")
+        meeting.pause(notice, whom, pause_s)

@@ -1,0 +1,1 @@
+"""The last phase: a node reports, unmounts and exits."""

@@ -1,0 +1,1 @@
+"""Frees the RAM of ended jobs."""

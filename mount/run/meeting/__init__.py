@@ -1,0 +1,1 @@
+"""The first phase: the nodes of a step find each other."""

@@ -1,0 +1,1 @@
+"""The third phase: the nodes mount, and form one cluster."""

@@ -1,0 +1,1 @@
+"""What a job tells: in its output, and in its store."""

@@ -1,0 +1,318 @@
+"""Compares the etcd that an earlier start on several nodes has left with its store. Slow to import.
+
+Invariants:
+- `compare` changes nothing. mount.run.restart.store_changes decides whether the RAM counts.
+- Names change only after all nodes have settled with etcd: a node restores the names that a lagging member lacks, and
+  would bring a deleted file back. No node is elected yet, so nothing is uploaded meanwhile.
+- A name and the record of its object change in one transaction. After a kill, the next comparison finds the rest.
+- A file that both sides have changed is the store's. Its pending version gets a name beside it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import stat
+import time
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+import msgspec
+import trio
+
+from fs.checkpoints.records import SeriesRecord, may_hold_weights, unpack
+from fs.keeper.keeper import FOLLOWED, NOTES
+from fs.metadata.bucket_entries import NO_ETAG, path_of_key
+from fs.metadata.object_table import StoredObject
+from fs.metadata.usage import FileUse, usage_in
+from fs.recovery.writes import role_in_job
+from fs.storage.base import ObjectStore
+from fs.storage.checksums import digest
+from fs.storage.directory.attributes import PLAIN_DIRECTORY
+from fs.storage.directory.tree import parent_of
+from fs.storage.object_metadata import key_part, parse_metadata
+from fs.threads import for_each, run_in_thread
+from fs.types import ROOT_NUMBER, InodeNumber
+from fs.upload.collisions import LEFT_BY_KILL, Collision
+from mount.console.output import say_warnings
+from mount.run.restart.store_changes import (
+    THREADS,
+    OutsideChange,
+    StoreSurvey,
+    conflict_name,
+    directories_of,
+    find_obstacle,
+    obstacle_text,
+    outdated_choice,
+    with_retries,
+)
+from replicator import schema
+from replicator.checkpoints.keys import MEMBERS
+from replicator.checkpoints.large_records import LargeRecords
+from replicator.etcd import Etcd, Txn, below
+from replicator.joining import NUMBER_BITS, read_members, take_arena_number
+from replicator.metadata import records
+from replicator.metadata.records import Place, Record, replace
+from replicator.schema import StoredObjectRecord
+from replicator.uploads.bucket_import import Importer
+
+POLL_S = 0.05
+
+
+class StoreVerdict(NamedTuple):
+    """*obstacle*: why the RAM does not count, or "". *changed*: the keys to import again.
+
+    *refreshed*: new records of objects that have the same bytes under another ETag or mode.
+    """
+
+    obstacle: str
+    changed: list[str]
+    refreshed: dict[str, StoredObjectRecord]
+
+
+class _EtcdTree:
+    """The names and the records of objects in etcd, by object key."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, Record] = {}
+        self.unlisted: set[str] = set()  # directories in which the store may have further names
+        self.places: dict[str, Place] = {}
+        self.names: dict[InodeNumber, list[Place]] = {}
+        self.objects: dict[str, StoredObjectRecord] = {}
+        self.record_keys: dict[str, list[bytes]] = {}  # a restore of etcd can add outdated ones
+
+    @classmethod
+    async def read(cls, etcd: Etcd) -> _EtcdTree:
+        tree = cls()
+        entries: dict[InodeNumber, dict[bytes, Record]] = {}
+        for kv in (await etcd.get_range(*below(b"name/")))[0]:
+            parent, name = records.place_of(kv.key)
+            entries.setdefault(parent, {})[name] = records.decode(kv.key, kv.value or b"")
+        if any(root.is_unlisted for root in entries.get(records.ROOT_PLACE[0], {}).values()):
+            tree.unlisted.add("")
+        waiting = [("", ROOT_NUMBER)]
+        while waiting:
+            prefix, parent = waiting.pop()
+            for name, record in entries.pop(parent, {}).items():
+                key = prefix + key_part(name) + "/" * record.is_dir
+                tree.files[key], tree.places[key] = record, (parent, name)
+                tree.names.setdefault(record.ino, []).append((parent, name))
+                if record.is_dir:
+                    waiting.append((key, record.ino))
+                if record.is_unlisted:
+                    tree.unlisted.add(key)
+        kvs, _ = await etcd.get_range(*below(b"object/"))
+        for kv in sorted(kvs, key=lambda kv: kv.revision):
+            _, key = records.object_of(kv.key)
+            tree.record_keys.setdefault(key, []).append(kv.key)
+            if not tree.is_stored(key):
+                tree.objects[key] = schema.decode(StoredObjectRecord, kv.key, kv.value or b"")
+        return tree
+
+    def is_synced(self, key: str) -> bool:
+        return key in self.files and FileUse.SYNCED in usage_in(self.files[key].xattrs)
+
+    def is_stored(self, key: str) -> bool:
+        """Returns whether a name has the contents of its recorded object."""
+        file, stored = self.files.get(key), self.objects.get(key)
+        if file is None or stored is None:
+            return False
+        return file.ino == stored.ino and (file.is_dir or file.version == stored.version)
+
+
+async def compare(etcd: Etcd, store: ObjectStore, command: Sequence[str]) -> StoreVerdict:
+    """Decides whether the RAM of the store's last owner counts. Raises CkptfsError."""
+
+    async def ignore(_: Txn) -> None:
+        pass
+
+    tree = await _EtcdTree.read(etcd)
+    kept = await LargeRecords(etcd, ignore).load()
+    series = [unpack(SeriesRecord, kept[name]) for name in kept.keys() - {NOTES, FOLLOWED, MEMBERS}]
+    intents, _ = await etcd.get_range(*below(schema.UNSURE))
+    unsure = {
+        key for kv in intents for key in msgspec.json.decode(kv.value or b"[]", type=list[str])
+    }
+    return await run_in_thread(
+        with_retries, lambda: _ClusterComparison(tree, unsure, store).decide(series, command)
+    )
+
+
+class _ClusterComparison:
+    """*unsure*: the keys that the elected node was about to change at the kill. Raises StoreError."""
+
+    def __init__(self, tree: _EtcdTree, unsure: set[str], store: ObjectStore) -> None:
+        self._tree = tree
+        self._unsure = unsure
+        self._store = store
+        self._implicit = directories_of(tree.objects) - tree.objects.keys() - {""}
+        rows = [StoredObject(key, 0, 0, 0, NO_ETAG, 0) for key in self._implicit]
+        rows += [
+            StoredObject(key, int(row.ino), row.version, row.size, row.etag, row.at_ns, row.mode, mtime_ns=row.mtime_ns)
+            for key, row in tree.objects.items()
+        ]  # fmt: skip
+        # for each directory with a pending save: the time of its first change
+        self._saved_ns: dict[str, int] = {}
+        for key, file in sorted(tree.files.items(), key=lambda item: item[1].ctime_ns):
+            if self._is_pending(key) and (file.is_dir or may_hold_weights(key, file.size)):
+                self._saved_ns.setdefault(parent_of(key), file.ctime_ns)
+        unused = tree.unlisted - self._saved_ns.keys()
+        self._survey = StoreSurvey(store, rows, (*unsure, *tree.files), unused)
+
+    def decide(self, series: Collection[SeriesRecord], command: Sequence[str] = ()) -> StoreVerdict:
+        tree, survey = self._tree, self._survey
+        changes = [
+            change
+            for change in (*survey.changed(self._has_digests), *self._added())
+            if not self._is_own_change(change.key)
+        ]
+        refreshed = dict(self._refreshed())
+        changes = [change for change in changes if change.key not in refreshed]
+        pending = {key for key in {*tree.files, *survey.rows} if self._is_pending(key)}
+        key = find_obstacle(changes, pending, series, tree.is_synced) or self._moved(changes)
+        choice = outdated_choice(command, survey.rows.keys() & survey.listed, tree.files.get)
+        obstacle = obstacle_text(self._store, key) if key else choice
+        return StoreVerdict(obstacle, sorted({change.key for change in changes}), refreshed)
+
+    def _has_digests(self, row: StoredObject) -> bool:
+        return row.key in self._tree.objects and self._tree.objects[row.key].block_bytes > 0
+
+    def _is_pending(self, key: str) -> bool:
+        tree = self._tree
+        if key in tree.files:
+            return not (tree.is_stored(key) or key in self._implicit)
+        is_renamed = key in tree.objects and tree.objects[key].ino in tree.names
+        return is_renamed or key in self._survey.listed  # otherwise both sides have deleted it
+
+    def _added(self) -> Iterator[OutsideChange]:
+        tree, survey = self._tree, self._survey
+        roles = {role_in_job(key.removesuffix("/")) for key in tree.files if self._is_pending(key)}
+        for key in filter(path_of_key, survey.new_keys()):
+            if self._is_own_change(key):
+                continue
+            if (parent := parent_of(key)) and parent not in tree.files:
+                yield OutsideChange(parent)  # the job has deleted or renamed it
+            if parent not in tree.unlisted or key in tree.files:
+                yield from survey.added(key)
+            elif parent in self._saved_ns and role_in_job(key.removesuffix("/")) in roles:
+                # etcd never had all names here, so only its time tells that step_9/ is new
+                yield from survey.added(key, self._saved_ns[parent])
+        # step_16/ is pending, and a job without ckptfs has made it too
+        for key in (
+            (tree.files.keys() & survey.listed) - survey.rows.keys() - directories_of(self._unsure)
+        ):
+            if (info := survey.head(key)) and info.etag == PLAIN_DIRECTORY:
+                yield OutsideChange(key)
+
+    def _is_own_change(self, key: str) -> bool:
+        """Returns whether a key shows the result of a request that etcd has not recorded."""
+        file, old = self._tree.files.get(key), self._tree.objects.get(key)
+        if file is None and key not in self._unsure:
+            return False
+        if key not in self._survey.listed:
+            if key not in self._unsure or self._tree.is_stored(key):
+                return False
+            # An upload removes `.metadata` before it replaces the shards. Only a user removes last.pt.
+            return file is None or old is None or not may_hold_weights(key, old.size)
+        if key.endswith("/") or (info := self._survey.head(key)) is None:
+            return False
+        meta = parse_metadata(info.meta, info.size)
+        if file is None or key in self._unsure:
+            return meta.version is not None
+        # a lagging member of etcd lacks even the intent
+        is_same = (meta.version, meta.mtime_ns, info.size) == (
+            file.version,
+            file.mtime_ns,
+            file.size,
+        )
+        return is_same and not self._tree.is_stored(key)
+
+    def _refreshed(self) -> Iterator[tuple[str, StoredObjectRecord]]:
+        for key, info in list(self._survey.infos.items()):
+            if info is None or not self._tree.is_stored(key):
+                continue
+            file, old = self._tree.files[key], self._tree.objects[key]
+            new = old
+            if info.etag != old.etag and not file.is_dir:
+                answer = self._survey.read_small(key, old.size) if old.block_bytes else None
+                if answer is None or digest(answer[0]) != old.blocks:
+                    continue
+                new = replace(old, etag=answer[1].etag, at_ns=answer[1].modified_ns)
+            mode = parse_metadata(info.meta, info.size).mode
+            if mode is not None and file.mode == old.mode and not stat.S_ISLNK(old.mode):
+                new = replace(new, mode=stat.S_IFMT(old.mode) | mode)
+            if new != old:
+                yield key, new
+
+    def _moved(self, changes: Collection[OutsideChange]) -> str | None:
+        """Returns a changed key whose object a pending rename or link needs, because no node has a copy."""
+        tree = self._tree
+        needed = {
+            int(file.ino)
+            for key, file in tree.files.items()
+            if file.is_file and not file.holders and not tree.is_stored(key)
+        }
+        return next((key for key, old, *_ in changes if old and old.ino in needed), None)
+
+
+async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
+    """Brings the harmless changes into the cluster. Raises CkptfsError.
+
+    Call it when all old arenas are mounted, before a node is elected and before a command starts.
+    """
+    if not (verdict.changed or verdict.refreshed):
+        return
+    arenas = await _await_settled(etcd)
+    tree = await _EtcdTree.read(etcd)
+    for key, stored in verdict.refreshed.items():
+        txn = Txn().put(records.object_key(stored.version, stored.ino, key), schema.encode(stored))
+        if tree.is_stored(key) and stored.mode != tree.objects[key].mode:
+            _put_inode(txn, replace(tree.files[key], mode=stored.mode), tree.names[stored.ino])
+        await etcd.txn(txn)
+    for key in reversed(verdict.changed):  # a directory after its entries
+        await _forget(etcd, tree, key, arenas)
+    inos = itertools.count(await take_arena_number(etcd) << NUMBER_BITS)
+    importer = Importer(etcd, store, lambda count: list(itertools.islice(inos, count)))
+    await for_each([key.removesuffix("/") for key in verdict.changed], importer.restore, THREADS)
+
+
+async def _await_settled(etcd: Etcd) -> set[int]:
+    """Waits until etcd has the changes of all live nodes. Returns their arenas."""
+    while True:
+        nodes = (await read_members(etcd)).values()
+        if nodes and all(node.settled_ns for node in nodes):
+            return {node.arena for node in nodes}
+        await trio.sleep(POLL_S)
+
+
+async def _forget(etcd: Etcd, tree: _EtcdTree, key: str, arenas: set[int]) -> None:
+    """Frees a name, and drops the record of its object."""
+    txn = Txn()
+    for record_key in tree.record_keys.get(key, ()):
+        txn.delete(record_key)
+    file = tree.files.get(key)
+    # A directory stays for a file that was open at the kill.
+    if file and not (
+        file.is_dir and (await etcd.get_range(*below(records.names_head(file.ino))))[0]
+    ):
+        place, names = tree.places[key], tree.names[file.ino]
+        names.remove(place)
+        if not tree.is_stored(key) and arenas.intersection((file.writer, *file.holders)):
+            names.append((place[0], kept := conflict_name(key)))
+            say_warnings([Collision(key, LEFT_BY_KILL, kept.decode(errors="replace")).text()])
+        txn.delete(records.name_key(place))
+        txn.put(records.time_key(place[0]), records.encode(time.time_ns()))
+        if file.is_dir:
+            txn.delete(records.time_key(file.ino)).delete(records.sub_key(place[0], file.ino))
+        _put_inode(txn, replace(file, links=len(names)), names)
+    await etcd.txn(txn)
+
+
+def _put_inode(txn: Txn, file: Record, names: list[Place]) -> None:
+    for place in names:
+        txn.put(records.name_key(place), records.encode(file))
+    for arena in file.holders:
+        txn.put(records.inbox_key(arena, file.ino), records.encode(file))
+    if names:
+        txn.put(records.where_key(file.ino), records.encode(names))
+    else:
+        txn.delete(records.where_key(file.ino)).delete(*below(records.copy_key(file.ino)))

@@ -1,0 +1,256 @@
+"""Compares the RAM that an earlier start on one node has left with its store. Slow to import.
+
+Invariants:
+- If the RAM counts (mount.run.restart.store_changes), it forgets each name that has changed, and lists again.
+- A log that both sides have changed is the directory's. Its pending version gets a name beside it.
+- Nothing here changes a user's file in the store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import stat
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from fs.cache.arena import DATA
+from fs.checkpoints.records import SeriesRecord, unpack
+from fs.keeper.keeper import FOLLOWED, NOTES
+from fs.keeper.local_site import NOTE
+from fs.metadata.bucket_entries import attr_from_metadata
+from fs.metadata.database import IS_DIRECTORY, Index
+from fs.metadata.object_table import ObjectTable, StoredObject
+from fs.metadata.paths import ObjectKeys
+from fs.metadata.store_identity import arena_id
+from fs.metadata.usage import FileUse, usage_of
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
+from fs.storage.checksums import digest
+from fs.storage.directory.tree import last_name, parent_of
+from fs.storage.ownership import Owner
+from fs.types import ROOT_INO, Attr
+from fs.upload.collisions import LEFT_BY_KILL, Collision, record_collisions
+from fs.upload.proof import KnownObject
+from mount.pending_uploads import find_pending_uploads
+from mount.run.claiming.claim import last_owner
+from mount.run.node.start_waits import is_outage
+from mount.run.restart.store_changes import (
+    OutsideChange,
+    StoreSurvey,
+    conflict_name,
+    directories_of,
+    find_obstacle,
+    kind_of,
+    obstacle_text,
+    outdated_choice,
+    with_retries,
+)
+from mount.system.run_dir import RunDir
+
+
+def catch_up(run: RunDir, store: ObjectStore, command: Sequence[str] = ()) -> str:
+    """Prepares an unmounted job for the next start. Returns why it cannot be used, or "".
+
+    Raises StoreError if the store does not answer.
+    """
+    try:
+        return with_retries(lambda: _catch_up(run, store, command))
+    except Exception as error:  # the job can always start from the store
+        if isinstance(error, StoreError) and is_outage(error):
+            raise
+        return f"they cannot be compared with the {kind_of(store)} ({error})"
+
+
+def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
+    uploads = find_pending_uploads(run)
+    pending = {report.key for report in (uploads.unsaved + uploads.skipped if uploads else ())}
+    with _opened(run) as index:
+        if last_owner(store) != arena_id(index):
+            return f"another job has used the {kind_of(store)} since, or it was replaced"
+        comparison = _Comparison(index, store)
+        pending = {key for key in pending if not comparison.is_deleted_by_both(key)}
+        changes = [*comparison.changed(), *comparison.added(pending)]
+        same = comparison.rewritten(changes, run.arena / DATA)
+        changes = [change for change in changes if change.key not in same]
+        obstacle = find_obstacle(changes, pending, series_in(index), comparison.is_synced)
+        if key := obstacle or comparison.moved(changes):
+            return obstacle_text(store, key)
+        if reason := comparison.outdated_choice(command):
+            return reason
+        comparison.forget(changes, pending, same.values())
+    return ""
+
+
+def _opened(run: RunDir) -> contextlib.closing[Index]:
+    return contextlib.closing(Index(run.index / "index.sqlite", check=False))
+
+
+def series_in(index: Index) -> list[SeriesRecord]:
+    rows = index.db.execute("SELECT key,value FROM note WHERE key GLOB ?", (NOTE + "*",))
+    others = NOTE + NOTES, NOTE + FOLLOWED
+    return [unpack(SeriesRecord, data) for key, data in rows if key not in others]
+
+
+class _Comparison:
+    """Compares the records of objects in *index* with *store*. Raises StoreError."""
+
+    def __init__(self, index: Index, store: ObjectStore) -> None:
+        self._index = index
+        self._store = store
+        self._objects = ObjectTable(index)
+        self._paths = ObjectKeys(index)
+        self._unsure = self._objects.unsure()
+        self._survey = StoreSurvey(store, self._objects.all(), self._unsure, self._unopened())
+
+    def _unopened(self) -> set[str]:
+        """Returns the unlisted directories in which the mount has used no name."""
+        query = (
+            "SELECT ino FROM unlisted u WHERE NOT EXISTS(SELECT 1 FROM dentry WHERE parent=u.ino)"
+        )
+        prefixes = (self._paths.prefix(ino) for (ino,) in self._index.db.execute(query).fetchall())
+        return {key for key in prefixes if key and not self._objects.has_entries(key)}
+
+    def _has_digests(self, row: StoredObject) -> bool:
+        return self._objects.digests(row.ino, row.version) is not None
+
+    def _is_own_change(self, key: str) -> bool:
+        """Returns whether a key shows the result of a request that was running at the kill."""
+        if key not in self._unsure:
+            return False
+        wanted, info = self._unsure[key], self._survey.head(key)
+        if wanted is None or info is None:
+            return wanted is None and info is None
+        return KnownObject.of(self._objects, wanted).matches(info)
+
+    def outdated_choice(self, command: Sequence[str]) -> str:
+        rows = self._survey.rows.keys()
+        stored = (rows | directories_of(rows)) & self._survey.listed
+        return outdated_choice(command, stored, self._paths.find)
+
+    def is_synced(self, key: str) -> bool:
+        attr = self._paths.find(key)
+        return attr is not None and FileUse.SYNCED in usage_of(self._index, attr.ino)
+
+    def is_deleted_by_both(self, key: str) -> bool:
+        """Returns whether the user has done a deletion that was pending."""
+        row = self._survey.rows.get(key)
+        if row is None or key in self._survey.listed:
+            return False
+        return self._paths.find(key) is None and not self._index.names(row.ino)
+
+    def changed(self) -> Iterator[OutsideChange]:
+        """Yields the objects that were edited, replaced or removed."""
+        changes = self._survey.changed(self._has_digests)
+        return (change for change in changes if not self._is_own_change(change.key))
+
+    def added(self, pending: Collection[str]) -> Iterator[OutsideChange]:
+        """Yields the new entries of known directories."""
+        unlisted = {ino for (ino,) in self._index.db.execute("SELECT ino FROM unlisted")}
+        survey = self._survey
+        own = (
+            key for key, row in survey.rows.items() if not survey.is_foreign(row, self._has_digests)
+        )
+        used = set(map(parent_of, (*pending, *own)))
+        data, info = self._store.read(OWNER_KEY, OWNER_BYTES)  # this start may have released it
+        renewed_ns = min(info.modified_ns, msgspec.json.decode(data, type=Owner).renewed_ns)
+        for key in survey.new_keys():
+            parent = self._directory_of(key)
+            # The index never knew all names of an unlisted directory, so only their times tell.
+            is_unseen = parent in unlisted and self._paths.find(key) is None
+            if self._is_own_change(key) or (is_unseen and parent_of(key) not in used):
+                continue
+            if parent is None:  # the job has deleted or renamed its directory
+                yield OutsideChange(parent_of(key))
+            yield from survey.added(key, renewed_ns if is_unseen else 0)
+
+    def _directory_of(self, key: str) -> int | None:
+        if not (prefix := parent_of(key)):
+            return ROOT_INO
+        attr = self._paths.find(prefix)
+        return None if attr is None else attr.ino
+
+    def rewritten(self, changes: Collection[OutsideChange], data: Path) -> dict[str, StoredObject]:
+        """Returns new records for the small files that have the same bytes in the store and in the mount."""
+        rows = {}
+        for key, old, *_ in changes:
+            attr = self._paths.find(key)
+            if attr is None or not stat.S_ISREG(attr.mode):
+                continue
+            if (answer := self._survey.read_small(key, attr.size)) is None:
+                continue
+            stored, info = answer
+            with contextlib.suppress(FileNotFoundError):
+                if attr.cached:
+                    with (data / str(attr.ino)).open("rb") as cached:
+                        is_same = cached.read(attr.size + 1) == stored
+                else:
+                    known = self._objects.digests(attr.ino, attr.version)
+                    is_same = known is not None and known.blocks == digest(stored)
+                if is_same:
+                    is_stored = old is not None and old.has_contents_of(attr)
+                    row = old if old and is_stored else StoredObject.of_version(key, attr)
+                    rows[key] = row._replace(etag=info.etag, at_ns=info.modified_ns)
+        return rows
+
+    def moved(self, changes: Collection[OutsideChange]) -> str | None:
+        """Returns a changed key whose object a pending rename or link needs, because the RAM has no copy."""
+        for key, old, *_ in changes:
+            attr = None if old is None else self._index.attr(old.ino)
+            if attr is not None and stat.S_ISREG(attr.mode) and not attr.cached:
+                stored = {row.key for row in self._objects.of(attr.ino)}
+                if not stored.issuperset(self._paths.keys(attr.ino)):
+                    return key
+        return None
+
+    def _keep_beside(self, key: str) -> None:
+        """Gives the pending version of a file a hidden name, under which the mount uploads it."""
+        index, attr, parent = self._index, self._paths.find(key), self._directory_of(key)
+        if attr is None or parent is None or not attr.cached:
+            return
+        name, kept = last_name(key), conflict_name(key)
+        index.move_dentry(index.place(parent, name), index.place(parent, kept))
+        index.db.execute("INSERT OR IGNORE INTO changed VALUES(?,?,0,0)", (attr.ino, attr.ctime_ns))
+        record_collisions(index, [Collision(key, LEFT_BY_KILL, kept.decode(errors="replace"))])
+
+    def forget(
+        self,
+        changes: Collection[OutsideChange],
+        pending: Collection[str],
+        rewritten: Collection[StoredObject],
+    ) -> None:
+        """Removes the changed names, and takes over new modes and records. The mount frees the inodes."""
+        index = self._index
+        contested = {change.key for change in changes if change.key in pending}
+        index.reserve(len(contested))
+        with index.transaction():
+            for record in rewritten:
+                self._objects.put(record)
+                self._objects.mark_sure(record.key)
+            for key in sorted(contested):
+                self._keep_beside(key)
+                self._objects.mark_sure(key)
+            for key in sorted((change.key for change in changes if change.old), reverse=True):
+                self._objects.drop(key)
+                attr, parent = self._paths.find(key), self._directory_of(key)
+                if attr is None or parent is None:
+                    continue
+                is_directory = stat.S_ISDIR(attr.mode)
+                index.delete_dentry(*index.place(parent, last_name(key)))
+                index.add_links(attr.ino, -attr.nlink if is_directory else -1, attr.ctime_ns)
+                index.add_links(parent, -is_directory, attr.ctime_ns)
+            for key, info in self._survey.infos.items():
+                row = self._objects.get(key)
+                attr = None if row is None or key in pending else index.attr(row.ino)
+                if row and attr and info and not stat.S_ISLNK(attr.mode):
+                    self._copy_mode(row, attr, info)
+            index.db.execute("DELETE FROM unlisted")
+            index.db.execute(
+                f"INSERT INTO unlisted SELECT ino FROM inode WHERE nlink>0 AND {IS_DIRECTORY}"
+            )
+
+    def _copy_mode(self, row: StoredObject, attr: Attr, info: ObjectInfo) -> None:
+        mode = attr_from_metadata(attr, info, None).mode
+        if mode != row.mode:
+            self._index.set_attr(attr._replace(mode=mode))
+            self._objects.put(row._replace(mode=mode))

@@ -1,0 +1,1 @@
+"""Several tasks of srun or mpirun on one node share its mount."""

@@ -1,0 +1,1 @@
+"""The other nodes of a running job: their progress, their deaths, and latecomers."""

@@ -1,0 +1,1 @@
+"""The fifth phase: the store gets the files that it lacks."""

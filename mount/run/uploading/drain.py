@@ -1,0 +1,119 @@
+"""Uploads what is left of a job."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+from fs.errors import CkptfsError
+from mount.console.output import say_error
+from mount.console.progress import ProgressBar
+from mount.protocol.answers import UnsavedReport
+from mount.protocol.calls import ask_within, ask_worker
+from mount.protocol.client import CLIENT_S
+from mount.protocol.requests import (
+    CheckpointsRequest,
+    DrainRequest,
+    JobEndRequest,
+    UnsavedRequest,
+)
+from mount.run.node.processes import is_interrupted
+from mount.run.uploading import stray_writers
+from mount.run.uploading.upload_wait import NO_QUORUM, TITLE, OtherNodes, UploadWait
+from mount.system.exit_status import EXIT_NOT_DURABLE
+from mount.system.run_dir import RunDir
+
+DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
+WRITERS_S = 10.0  # for child processes of the command that still have files open
+MONITORS_S = 10.0  # then for all nodes to end them (mount.run.uploading.stray_writers)
+POLL_S = 0.1
+REPLICAS_S = 60.0  # other nodes may have no room for them
+
+
+def drain_once(run: RunDir) -> None:
+    """Ends the delays of rules, and uploads for a short time. A node also tells the others that it leaves."""
+    with contextlib.suppress(CkptfsError):
+        ask_within(run, DrainRequest(DRAIN_S), DRAIN_S + CLIENT_S)
+
+
+@contextlib.contextmanager
+def exit_at_unheard_ctrl_c() -> Iterator[None]:
+    """Ends this process if no wait takes a Ctrl-C, because a call to the store hangs. The guard then takes over."""
+    done = threading.Event()
+
+    def watch() -> None:
+        was_pending = False
+        while not done.wait(DRAIN_S):
+            if was_pending and is_interrupted(0):
+                say_error("interrupted; the upload goes on in the background while the job lasts")
+                os._exit(EXIT_NOT_DURABLE)
+            was_pending = signal.SIGINT in signal.sigpending()
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
+
+
+def await_replicas(wait: UploadWait, is_wanted: Callable[[], bool]) -> int:
+    """Waits until this node's closed files have their replicas. Returns the number of those that do not."""
+    left = 0
+    while True:
+        with contextlib.suppress(CkptfsError):
+            if not (left := wait.ask(JobEndRequest("list_unreplicated")).unsaved_count):
+                return 0
+        if wait.is_over() or wait.standstill.working_s > REPLICAS_S or not is_wanted():
+            return left
+        time.sleep(POLL_S)
+
+
+def upload_rest(
+    run: RunDir, timeout_s: float, team: OtherNodes | None = None
+) -> list[UnsavedReport]:
+    """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
+    is_quiet = team is not None and not team.speaks
+    with stray_writers.ended_after(run, WRITERS_S), ProgressBar(TITLE, quiet=is_quiet) as bar:
+        return _upload(run, UploadWait(run, timeout_s, team, bar), team)
+
+
+def _upload(run: RunDir, wait: UploadWait, team: OtherNodes | None) -> list[UnsavedReport]:
+    left: list[UnsavedReport] = []
+    while True:
+        problem = None
+        try:
+            wait.ask(DrainRequest(DRAIN_S))
+            if not (left := list(unsaved(run, wait))):
+                # waits for a recovery, whose changes the store needs too
+                wait.ask(CheckpointsRequest(b""))
+                answer = wait.ask(DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
+                left = list(unsaved(run, wait))
+                if not (left or (answer.timed_out and wait.is_delayed())):
+                    return []
+        except CkptfsError as error:
+            if not run.is_live():
+                raise CkptfsError(f"the mount has ended early; see {run.log}") from error
+            problem = error
+        if team is not None and team.has_lost_etcd:
+            raise CkptfsError(NO_QUORUM)
+        is_only_open = bool(left) and all(report.state == "writing" for report in left)
+        is_only_open &= problem is None
+        if wait.is_over() or (is_only_open and wait.standstill.working_s > WRITERS_S + MONITORS_S):
+            if problem is not None:
+                raise problem
+            return left
+        time.sleep(POLL_S)
+
+
+def unsaved(run: RunDir, wait: UploadWait | None = None) -> Iterator[UnsavedReport]:
+    request = UnsavedRequest()
+    while True:
+        answer = ask_worker(run, request) if wait is None else wait.ask(request)
+        yield from (report for report in answer.unsaved if report.state != "skipped")
+        if not answer.next_cookie:
+            return
+        request.after_cookie = answer.next_cookie
