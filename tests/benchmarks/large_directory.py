@@ -18,8 +18,8 @@ import click
 
 from mount.bench.report import MOUNT, Row
 from tests.benchmarks.rows import print_rows
-from tests.deploy.jobs.lib import JobSite
-from tests.deploy.jobs.test_alone import HOURLY
+from tests.mount.run.lib import JobSite
+from tests.mount.run.test_alone import HOURLY
 from tests.support.slow_directory import SlowDirectory
 
 EMPTY = "empty directory"

@@ -17,7 +17,7 @@ from mount.bench.report import MOUNT, Row
 from mount.console.output import json_option
 from tests.benchmarks import overflow_job
 from tests.benchmarks.rows import print_rows, row
-from tests.deploy.jobs.test_containers import UID, Account
+from tests.mount.run.node.test_containers import UID, Account
 from tests.support.harness import Mount
 from tests.support.local_disk import MIB, LoopDisk, ThinDisk
 from tests.support.waiting import wait_until

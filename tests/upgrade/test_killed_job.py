@@ -10,8 +10,8 @@ import subprocess
 
 import pytest
 
-from tests.deploy.jobs.lib import JobSite
-from tests.deploy.jobs.test_warm_start import kill
+from tests.mount.run.lib import JobSite
+from tests.mount.run.restart.test_warm_start import kill
 from tests.support.slow_directory import MIB, SlowDirectory
 from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
@@ -63,7 +63,7 @@ class Run:
         copied = "ckptfs wait --until replicated ." if len(nodes) > 1 else "true"
         script = f"{save} 1; ckptfs wait .; echo first; await go; {save} 2; {copied}; echo second"
         with self._patch.context() as patch:
-            patch.setattr("tests.deploy.jobs.lib.Script", start_release)
+            patch.setattr("tests.mount.run.lib.Script", start_release)
             self._tasks = self._start(nodes, f"{earlier}; {script}", restarts=0)
         self._tasks[0].until_printed("first\n")
 

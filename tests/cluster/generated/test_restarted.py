@@ -13,7 +13,7 @@ from tests.cluster.generated import player
 from tests.cluster.generated.oracle import StateOracle
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.trees import read_directory
-from tests.deploy.jobs.lib import JobSite
+from tests.mount.run.lib import JobSite
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support.services import s3_faults
 from tests.support.services.rgw import REGION

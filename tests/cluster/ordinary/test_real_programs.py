@@ -17,7 +17,7 @@ from tests.cluster.ordinary import player
 from tests.cluster.ordinary.limits import faults_among, judge_with_limits
 from tests.cluster.ordinary.oracle import SyncOracle
 from tests.cluster.ordinary.programs import LONG_PAUSE_S
-from tests.deploy.jobs.losable import LosableNodes
+from tests.mount.run.losable import LosableNodes
 from tests.support.waiting import PROGRAM_S
 
 pytestmark = [pytest.mark.mount, pytest.mark.services, pytest.mark.long]

@@ -4,7 +4,7 @@
     python -m tests.cluster.simulation.pauses 7         # the trace of one
 
 A job is a list of phases, with a barrier after each. In a phase, each rank makes some calls. The virtual cluster has
-workers but no launcher: tests/deploy/jobs/test_generated_pauses.py pauses real jobs.
+workers but no launcher: tests/mount/run/test_generated_pauses.py pauses real jobs.
 """
 
 import contextlib

@@ -10,7 +10,7 @@ import subprocess
 import h5py
 import pytest
 
-from tests.deploy.jobs.losable import LosableNodes
+from tests.mount.run.losable import LosableNodes
 
 STORE_MIB_S = 20
 FRAME_STEPS, MORE_STEPS = 20, 200

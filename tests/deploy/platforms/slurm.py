@@ -377,7 +377,10 @@ def test_tasks_share_the_mounts_of_their_nodes(slurm: Slurm, launcher: str) -> N
 @pytest.fixture(scope="module")
 def lane_probe(slurm: Slurm) -> Path:
     """A program that writes and checks large files, and prints the lane that it has used."""
-    source, program = harness.REPO_ROOT / "tests/deploy/jobs/busy_program.c", slurm.shared / "probe"
+    source, program = (
+        harness.REPO_ROOT / "tests/mount/run/node/busy_program.c",
+        slurm.shared / "probe",
+    )
     subprocess.run(["cc", "-fPIC", "-pthread", "-o", program, source], check=True)
     return program
 

@@ -9,8 +9,8 @@ import os
 from fs.fuse.tickets import MARKS
 from mount.system.preload import lane_variables
 from mount.system.run_dir import RunDir
-from tests.deploy.jobs.lib import JobSite, Task
 from tests.fs.direct.lib import attach
+from tests.mount.run.lib import JobSite, Task
 from tests.support.harness import Mount
 
 _used = set()

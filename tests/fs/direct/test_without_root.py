@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from tests.deploy.jobs.test_containers import RUN
-from tests.deploy.jobs.test_containers import account as account
 from tests.fs.direct.lib import MIB
+from tests.mount.run.node.test_containers import RUN
+from tests.mount.run.node.test_containers import account as account
 
 pytestmark = [pytest.mark.mount, pytest.mark.long]
 

@@ -20,7 +20,7 @@ from fs.fuse import protocol
 from fs.fuse.exit_status import read_proc
 from fs.fuse.interrupts import Interrupts
 from mount.system.shared_state import AGENT_FILE
-from tests.deploy.jobs.conftest import site as site
+from tests.mount.run.conftest import site as site
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.services]

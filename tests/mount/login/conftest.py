@@ -1,0 +1,1 @@
+from tests.mount.run.conftest import site as site

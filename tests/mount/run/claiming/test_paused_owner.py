@@ -1,0 +1,149 @@
+"""A job is paused, and another one starts in its store."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+
+import pytest
+
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.ownership import release_ended
+from tests.mount.run.claiming.test_other_jobs import finish, has_mount, srun, start_notes, with_etcd
+from tests.mount.run.test_alone import HOURLY
+from tests.mount.run.test_directory_is_truth import TOOLS, bare, in_bucket
+from tests.s3.bucket import PREFIX
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.mount
+long = pytest.mark.long
+
+STORE = "ckptfs persist .; ckptfs wait ."
+SHARED = "two jobs have used"
+
+
+def owner_of(site):
+    return json.loads((site.store / ".ckptfs-tier/owner").read_bytes())
+
+
+def on_first_node(script):
+    return f'[ "$SLURM_PROCID" = 0 ] || {{ echo ready; await end; exit; }}; {script}'
+
+
+def pause(tasks):
+    for task in tasks:
+        task.until_printed("ready")
+    for task in tasks:
+        task.signal_all(signal.SIGSTOP)
+
+
+def resume(tasks):
+    for task in tasks:
+        task.signal_all(signal.SIGCONT)
+
+
+def take_for_silent(site):
+    """Does what a start on other machines does after 30 s."""
+    assert release_ended(DirectoryStore(str(site.store)), owner_of(site)["id"], may_return=True)
+
+
+@long
+def test_job_uploads_again_while_its_successor_runs(site):
+    first = srun(site, 1, "a", f"save 1; {STORE}; echo ready; await go; save 2")
+    wait_until(lambda: "running" in start_notes(site), "the note")
+    pause(first)
+    second = srun(site, 2, "b", "await end; echo 1 > scores.json")
+    assert has_mount(second) and "has been silent" in second[0].output
+    resume(first)
+    site.flag("go")
+    assert SHARED in first[0].succeeds()
+    assert bare(site.store, "cat latest") == "step_2"
+    finish(site, *second)
+    assert (
+        bare(site.store, "ls -A").split() == ".ckptfs-tier latest scores.json step_1 step_2".split()
+    )
+    assert (site.is_released(), owner_of(site)["sharers"], site.leftovers()) == (True, {}, [])
+
+
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, with_etcd])])
+def test_two_jobs_keep_their_saves_and_the_later_has_the_name(site, nodes):
+    site.config.write_text(HOURLY)
+    script = f"save 1; {STORE}; save 2 first; echo ready; await go; {STORE}; echo done; await end"
+    pause(first := srun(site, 1, nodes, on_first_node(script)))
+    take_for_silent(site)
+    script = f"save 2 second; save 3 second; {STORE}; echo ready; await end; echo 1 > scores.json"
+    (second,) = srun(site, 2, "c", script)
+    second.until_printed("ready")
+    resume(first)
+    site.flag("go")
+    first[0].until_printed("done\n")
+    finish(site, *first, second)
+    assert bare(site.store, "cat latest .latest.conflict-* scores.json") == "step_3step_21\n"
+    heads = bare(site.store, "head -qn1 step_2/*.data step_2/.*.conflict-*").splitlines()
+    assert heads == ["model 2 second", "optim 2 second", "model 2 first", "optim 2 first"]
+    output = "".join(task.output for task in first)
+    assert "saved by two jobs" in output and SHARED in output and SHARED in second.output
+
+
+@long
+def test_job_keeps_its_store_without_covering_it(site):
+    begin = f'{TOOLS}cd "$CKPTFS_DIR"; '
+    (first,) = site.start_step({"a": f"{begin}save 1; {STORE}; echo ready; await go; save 2 first"})
+    pause([first])
+    take_for_silent(site)
+    site.start_step({"b": f"{begin}save 2 second"}, step=1)[0].succeeds()
+    resume([first])
+    site.flag("go")
+    assert SHARED in first.succeeds()
+    heads = bare(site.store, "head -qn1 step_2/model.data step_2/.model.data.conflict-*")
+    assert heads.splitlines() == ["model 2 first", "model 2 second"]
+
+
+@long
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=with_etcd)])
+def test_job_on_the_node_of_a_suspended_one_runs_beside_it(site, nodes):
+    first = srun(site, 1, nodes, on_first_node("echo ready; await end; save 1"))
+    wait_until(lambda: "running" in start_notes(site), "the note")
+    pause(first)
+    time.sleep(2)  # the kernel forgets the attributes of its mount
+    owner_id = owner_of(site)["id"]
+    assert "on-bare" in srun(site, 2, "a", "echo 1 > scores.json")[0].succeeds()
+    assert (owner_of(site)["id"], site.is_released()) == (owner_id, False)
+    resume(first)
+    finish(site, *first)
+    assert bare(site.store, "cat latest scores.json") == "step_11\n"
+
+
+@long
+@with_etcd
+def test_two_jobs_keep_their_saves_in_a_bucket(site, rgw):
+    bucket, options, keys = in_bucket(site, rgw)
+    site.config.write_text(HOURLY)
+
+    def start(node, script):
+        step = {"SLURM_JOB_ID": 1, "SLURM_STEP_ID": len(site.tasks), "SLURM_STEP_NUM_NODES": 1}
+        script = f'{TOOLS}cd "$CKPTFS_DIR"; {script}'
+        return site.start_ranks({node: script}, *options, SLURM_PROCID=0, **step, **keys)[0]
+
+    def heads(prefix):
+        listing = bucket.client.list_objects_v2(Bucket=bucket.name, Prefix=f"{PREFIX}/{prefix}")
+        objects = (
+            bucket.client.get_object(Bucket=bucket.name, Key=one["Key"])
+            for one in listing["Contents"]
+        )
+        return [one["Body"].read().splitlines()[0] for one in objects]
+
+    pause(
+        [
+            first := start(
+                "a", f"save 1; {STORE}; save 2 first; echo ready; await go; {STORE}; save 4"
+            )
+        ]
+    )
+    start("b", f"save 2 second; {STORE}; save 4 second").succeeds()
+    resume([first])
+    site.flag("go")
+    assert SHARED in first.succeeds()
+    assert heads("step_4/model") + heads("step_4/.model") == [b"model 4", b"model 4 second"]
+    assert heads("step_2/model") + heads("step_2/.model") == [b"model 2 second", b"model 2 first"]
