@@ -16,6 +16,8 @@ PROCESSES = 3
 STEMS = "md", "answers", "features", "state", "zq", "outs", "dump.7", "Ünï b", "frames", "index"
 SUFFIXES = "", ".xtc", ".dat", ".txt", ".json", ".q7", ".log", ".jsonl", ".csv", ".db", ".sqlite3"
 WEIGHT_SUFFIXES = ".bin", ".npy", ".h5", ".pt", ".ckpt"
+SAVE_LIKE = "{0}_epoch3{1}", "{0}/iter_7/{0}{1}", "{0}{1}.partial", "{0}.tmp/{0}{1}"
+SAVE_LIKE_SEEDS = 5000  # from here on, half of the outputs have such names
 REWRITE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 HEAD_BYTES = 32
 LONG_PAUSE_S = 200  # stands for as long as all uploads may take
@@ -105,7 +107,9 @@ class Program:
 
     def _begin(self, path, flags):
         self._open[fd := next(self._fds)] = path
-        self._add("open", path, fd=fd, flags=flags, may_be_save=path.endswith(WEIGHT_SUFFIXES))
+        is_save_like = any(word in path for word in ("_epoch", "/iter_", ".partial", ".tmp/"))
+        may_be_save = is_save_like or path.endswith(WEIGHT_SUFFIXES)
+        self._add("open", path, fd=fd, flags=flags, may_be_save=may_be_save)
         return fd
 
     def _close(self, fd):
@@ -142,7 +146,11 @@ class Program:
     def _name(self):
         """Returns a pattern with a place for a number."""
         choice = self._rng.choice
-        return f"{choice(self._folders)}{self._stems.pop()}{{}}{choice(SUFFIXES + WEIGHT_SUFFIXES)}"
+        folder, end = choice(self._folders), "{}" + choice(SUFFIXES + WEIGHT_SUFFIXES)
+        is_save_like = self.seed >= SAVE_LIKE_SEEDS and choice((True, False))
+        return folder + (choice(SAVE_LIKE) if is_save_like else "{}{}").format(
+            self._stems.pop(), end
+        )
 
     def _size(self):
         return self._rng.choices((40, 3000, 50_000, 400_000), (4, 4, 3, 2))[0]
