@@ -20,18 +20,17 @@ from typing import Protocol
 import msgspec
 import trio
 
+from fs.safety_times import RENEWALS_PER_LEASE, VALID_SHARE
 from replicator.cluster_state import ClusterState
 from replicator.etcd import RETRY_S, Etcd, EtcdError, Kv, NoAnswer, Txn, Unavailable, below, follow
 from replicator.schema import HEARTBEATS, NODES, BadRecord, NodeRecord, decode, encode, node_key
 
 log = logging.getLogger("ckptfs.cluster")
 
-RENEWALS_PER_LEASE = 4
 ENDLESS_S = 10**9  # etcd allows nine times that
 FOUND_DEAD_S = 2.0  # how long the result of another node's probe counts
 STATISTICS_PER_S = 1000  # messages to all nodes together
 FAILURES_PER_S = 20  # updates by all nodes together that name unreachable nodes
-VALID_SHARE = 0.75  # a node relies on its lease for this share of its duration after a renewal
 
 
 def boot_time_s() -> float:

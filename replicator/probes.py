@@ -21,6 +21,7 @@ from typing import Protocol
 import msgspec
 import trio
 
+from fs.safety_times import DEAD_AFTER_S
 from fs.threads import run_in_thread
 from replicator.etcd import Etcd, EtcdError, Txn
 from replicator.membership import Membership
@@ -28,7 +29,6 @@ from replicator.schema import NodeRecord, encode, node_key
 
 log = logging.getLogger("ckptfs.cluster")
 
-DEAD_AFTER_S = 10.0
 SILENCE_S = 2.0  # for one attempt: TCP itself would not try again between its seconds 7 and 15
 RANK_START_S = 4.0  # a node can take part in the start of ranks this long after its last heartbeat
 AT_ONCE = 32

@@ -20,7 +20,6 @@ from urllib.parse import quote, unquote_to_bytes
 from fs.storage.checksums import DIGEST_BYTES, Digests
 from fs.types import Attr
 
-STORE_FORMAT = 1  # of object metadata and of the hidden objects; the owner record has it
 PREFIX = "ckptfs-"
 _PRIVATE = 0xF700
 TARGET_IN_META_BYTES = 512  # longer symlink targets are only in the body

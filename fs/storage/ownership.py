@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import socket
 import time
 from collections.abc import Callable
 from typing import Any
@@ -25,7 +24,8 @@ from typing import Any
 import msgspec
 import trio
 
-from fs.errors import STORE_CHANGED, STORE_OWNED, CodedError
+from fs.errors import STORE_CHANGED, STORE_OWNED
+from fs.safety_times import EXPIRED_S, FENCE_S, JOB_RENEW_S, RENEW_S, RETURN_S, VALID_S
 from fs.storage.base import (
     ABSENT,
     HIDDEN,
@@ -39,21 +39,15 @@ from fs.storage.base import (
     TransferDamaged,
     lacks_space,
 )
+from fs.storage.liveness import Life, LifeEvidence, judge_life
 from fs.storage.nested_stores import find_nested, prefixes_above
-from fs.storage.object_metadata import STORE_FORMAT
-from fs.storage.process import Process
+from fs.storage.owner import Owned, Owner, decode_owner, require_known_format
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
 
-RENEW_S, JOB_RENEW_S = 30.0, 10.0
 RETRY_S, REFUSED_RETRY_S = 1.0, 5.0  # after a failed renewal
-VALID_S = 90.0  # no other mount takes the store for this long after a renewal
-EXPIRED_S = 120.0  # longer than VALID_S, because the clocks of two machines differ
 RELEASE_TIMEOUT_S = 2.0
-FENCE_S = 1.0
-MAX_SHARERS = 16
-RETURN_S = 86_400.0  # the unfinished files of a silent job stay for this long
 MAX_CHECKED_PREFIXES = 1 << 16
 _KEY_AT = {
     "put": 0,
@@ -71,121 +65,6 @@ _KEY_AT = {
     "remove_staged": 0,
     "abort_others": 0,
 }  # position of the key that a call changes
-
-
-class Owned(CodedError):
-    """Another mount owns the store."""
-
-
-def _booted_ns() -> int:
-    """Returns when this machine was started, in ns since the epoch."""
-    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-
-
-class Owner(msgspec.Struct, frozen=True):
-    """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster.
-
-    *sharers*: the IDs of the jobs that may write without the claim, the oldest first, and since when (ns).
-    """
-
-    id: str
-    name: str
-    process: Process | None = None
-    renewed_ns: int = 0
-    released: bool = False
-    format: int = STORE_FORMAT
-    sharers: dict[str, int] = {}
-
-    @classmethod
-    def of_mount(cls, arena_id: str, run_dir: str, supervisor_pid: int) -> Owner:
-        """Describes the mount with the run directory *run_dir*."""
-        name = f"mount {run_dir} on {socket.gethostname()}"
-        return cls(arena_id, name, Process.of(supervisor_pid))
-
-    def may_be_replaced_by(self, other: Owner) -> bool:
-        """Returns whether *other* may take the store."""
-        if self.id == other.id or self.has_ended_for(other):
-            return True
-        is_visible = self.process and other.process and self.process.is_visible_from(other.process)
-        return not (is_visible or self.is_recent())
-
-    def has_ended_for(self, other: Owner) -> bool:
-        """Returns whether *other* has proof that this owner has ended."""
-        if self.released or self.process is None or other.process is None:
-            return self.released
-        if self.process.is_visible_from(other.process):
-            return not self.process.is_running()
-        # The container or the machine was restarted, unless two machines have the same host name.
-        is_same_boot = self.process.boot_id == other.process.boot_id
-        return self.name == other.name and (is_same_boot or self.renewed_ns < _booted_ns())
-
-    def with_sharer(self, owner_id: str) -> Owner:
-        sharers = self.sharers | {owner_id: time.time_ns()}
-        return msgspec.structs.replace(self, sharers=dict(list(sharers.items())[-MAX_SHARERS:]))
-
-    def without_sharer(self, owner_id: str) -> Owner:
-        sharers = {one: since_ns for one, since_ns in self.sharers.items() if one != owner_id}
-        return msgspec.structs.replace(self, sharers=sharers)
-
-    def age_s(self) -> float:
-        return max(0, time.time_ns() - self.renewed_ns) / 1e9
-
-    def refusal(self, store: ObjectStore) -> str:
-        """Returns the message for another mount that wants the store."""
-        return (
-            f"{store.describe()} belongs to {self.name}, which renewed its claim {self.age_s():.0f} s ago: unmount "
-            f"that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
-            "to read beside it, mount with --read-only"
-        )
-
-    def is_recent(self) -> bool:
-        """Returns whether the claim is neither released nor expired."""
-        return not self.released and time.time_ns() - self.renewed_ns <= EXPIRED_S * 1e9
-
-
-class _StoreFormat(msgspec.Struct):
-    format: int = 1
-
-
-def require_known_format(store: ObjectStore, owner_record: bytes) -> None:
-    """Raises Owned if a newer version of ckptfs has changed the format of the store."""
-    with contextlib.suppress(msgspec.DecodeError, RecursionError, UnicodeError):
-        number = msgspec.json.decode(owner_record, type=_StoreFormat).format
-        if number > STORE_FORMAT:
-            raise Owned(
-                f"{store.describe()}: has format {number}, which this version of ckptfs cannot read: "
-                "install the newer version that wrote it; nothing was changed"
-            )
-
-
-def _decode(data: bytes) -> Owner | None:
-    try:
-        return msgspec.json.decode(data, type=Owner)
-    except (msgspec.DecodeError, RecursionError, UnicodeError):
-        return None
-
-
-def release_ended(
-    store: ObjectStore, owner_id: str, new_id: str = "", *, may_return: bool = False
-) -> bool:
-    """Releases the claim of an owner whose mounts have all ended. Returns False if the store has another one.
-
-    *new_id*: takes its place as the last owner. *may_return*: there is no proof of its end.
-    Raises StoreError, Owned.
-    """
-    data, info = store.read(OWNER_KEY, OWNER_BYTES)
-    require_known_format(store, data)
-    owner = _decode(data)
-    if owner is None or owner.id != owner_id:
-        return False
-    record = msgspec.structs.replace(owner, id=new_id or owner_id, released=True)
-    if not may_return:
-        record = record.without_sharer(owner_id)
-    elif not owner.released:
-        record = record.with_sharer(owner_id)
-    if record != owner:
-        store.put(OWNER_KEY, msgspec.json.encode(record), {}, info.etag)
-    return True
 
 
 class Ownership:
@@ -233,7 +112,7 @@ class Ownership:
         self._require_claimable(found)
         is_new = (
             found is None
-            or not found.is_recent()
+            or judge_life(LifeEvidence(found.age_s(), has_left=found.released)).is_over
             or (found.id, found.process) != (self._me.id, self._me.process)
         )
         is_new = is_new and not (self._is_owner and found and self._is_junior_to(found))
@@ -276,7 +155,8 @@ class Ownership:
             return found.with_sharer(found.id).with_sharer(me.id)
         if self._is_junior_to(found):
             return found  # the older of two running jobs has the claim
-        return mine if found.has_ended_for(me) else mine.with_sharer(found.id)
+        has_ended = judge_life(found.evidence_for(me)) is Life.ENDED
+        return mine if has_ended else mine.with_sharer(found.id)
 
     def _is_junior_to(self, found: Owner) -> bool:
         order = [one for one in found.sharers if one in (found.id, self._me.id)]
@@ -321,7 +201,7 @@ class Ownership:
     def _require_no_nesting(self) -> None:
         """Raises Owned if a prefix above or below the store has a live owner."""
         for url, data in self._store.owners_above().items():
-            self._require_gone(url, _decode(data))
+            self._require_gone(url, decode_owner(data))
         nested = find_nested(self._store)
         for prefix in sorted(nested.prefixes):
             self._require_free(prefix)
@@ -352,7 +232,7 @@ class Ownership:
             return None, info.etag
         if not prefix:
             require_known_format(self._store, data)
-        return _decode(data), info.etag
+        return decode_owner(data), info.etag
 
     def _release(self) -> None:
         self._valid_until_s = float("-inf")

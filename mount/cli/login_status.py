@@ -15,6 +15,7 @@ import msgspec
 
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
+from fs.safety_times import BEAT_S
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.run_status import RunStatus, file_status, run_status
 from mount.console.output import (
@@ -30,7 +31,6 @@ from mount.console.output import (
 from mount.login.job import POLL_S, JobSight, JobWatch, has_direct_job, read_job
 from mount.login.places import NOT_ALL, plain_store, stores_below
 from mount.login.store import PlainStore
-from mount.protocol.job_notes import PULSE_S
 
 NAMES_LISTED = 3
 
@@ -62,7 +62,7 @@ def _watch_silent(stores: list[PlainStore]) -> None:
     """Finds the jobs that seem silent only because their clock differs from ours."""
     silent = [store for store in stores if store.job.state == "silent" and store.job.pulse]
     if silent:
-        time.sleep(PULSE_S + POLL_S)
+        time.sleep(BEAT_S + POLL_S)
     for store in silent:
         watch = JobWatch(store.job, 0)
         watch.add(read_job(store.root), 0)

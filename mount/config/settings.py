@@ -21,6 +21,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from fs.policy.rules import Rule, covers
+from fs.safety_times import LEASE_S
 from fs.storage.options import InvalidStoreOption, S3Options, check_url
 from mount.system.exit_status import EXIT_USAGE
 
@@ -316,7 +317,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     tls: str = ""
     insecure_loopback: bool = False
     replicas: int = 1
-    lease_s: float = 10.0
+    lease_s: float = LEASE_S
     directory_cache_s: float = 1.0
     compact_etcd: bool = True
     peer_mib_s: float = 0.0

@@ -17,16 +17,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
+from fs.safety_times import JOB_RENEW_S
+from fs.storage.boards import DirectoryBoard
 from fs.storage.intents import finish_intents
-from fs.storage.ownership import JOB_RENEW_S, Owner, Ownership, release_ended
+from fs.storage.liveness import LOGIN_START, Life, LifeEvidence, judge_life
+from fs.storage.owner import Owner, release_ended
+from fs.storage.ownership import Ownership
 from fs.storage.process import Process
 from mount.console.output import say_error, say_warnings
 from mount.login.job import POLL_S, JobSight, JobWatch, read_job, read_marks
 from mount.login.store import PlainStore
-from mount.protocol.job_notes import PULSE, hidden_folder
+from mount.protocol.job_notes import PULSE
 from mount.system.exit_status import EXIT_BUSY
-
-MARK_S = 12.0  # a job touches its mark twice in this time
 
 
 class JobRuns(CkptfsError):
@@ -45,7 +47,8 @@ def await_end(root: Path) -> JobSight:
         if (has_claim and watch.has_changed) or read_marks(root) - marks:
             name = watch.job.name if has_claim and watch.job.pulse else "a job or a mount"
             raise JobRuns(f"{root}: {name} is running there; stop it, and try again")
-        if not (has_claim or (marks and time.monotonic() < began_s + MARK_S)):
+        starts = judge_life(LifeEvidence(watched_s=time.monotonic() - began_s), LOGIN_START)
+        if not (has_claim or (marks and starts is Life.LIVE)):
             return watch.job
         if not has_told:
             say_error(f"{root}: waiting for a sign of life from the last job")
@@ -83,8 +86,7 @@ def claimed(store: PlainStore, job: JobSight) -> Iterator[None]:
             say_warnings(
                 [f"the next job will not resume from files that {job.name} has left in RAM"]
             )
-        with contextlib.suppress(FileNotFoundError), hidden_folder(store.root) as folder:
-            os.unlink(PULSE, dir_fd=folder)
+        DirectoryBoard(store.path).remove(PULSE)
         finish_intents(store.objects, lambda: None)
         yield
     finally:

@@ -6,6 +6,7 @@ Invariant: the clocks of two machines may differ, so an age only chooses words. 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from pathlib import Path
@@ -13,7 +14,17 @@ from typing import Any, Literal, NamedTuple
 
 from fs.checkpoints.names import is_log
 from fs.storage.base import HIDDEN
-from fs.storage.ownership import EXPIRED_S, Owner
+from fs.storage.boards import DirectoryBoard
+from fs.storage.liveness import (
+    GLANCE,
+    LOGIN_JOB,
+    LOGIN_MOUNT,
+    Life,
+    LifeEvidence,
+    Silence,
+    judge_life,
+)
+from fs.storage.owner import Owner
 from fs.storage.process import Process
 from mount.console.output import duration_text
 from mount.protocol.answers import UnsavedReport
@@ -21,16 +32,14 @@ from mount.protocol.calls import path_of
 from mount.protocol.job_notes import (
     DETAILS,
     EXIT,
+    OWNER,
     PULSE,
     JobDetails,
     JobExit,
     JobPulse,
-    hidden_folder,
-    read_note,
 )
 
 POLL_S = 1.0
-SILENT_S = 40.0  # each owner renews its claim sooner
 SKEW_S = 5.0
 OBSOLETE_NS = 600 * 10**9
 State = Literal["running", "silent", "unfinished", "ended", "unknown"]
@@ -60,7 +69,7 @@ class JobSight(NamedTuple):
         if self.has_died or (self.exit and not self.is_alive):
             return "unfinished"
         age_s = _age_s(max(self.owner.renewed_ns, self.looked_ns))
-        return "running" if self.is_alive or (age_s is not None and age_s < SILENT_S) else "silent"
+        return "running" if self.is_alive or (age_s is not None and _is_recent(age_s)) else "silent"
 
     @property
     def recency(self) -> tuple[bool, int]:
@@ -73,7 +82,7 @@ class JobSight(NamedTuple):
         if self.owner is None:
             return None
         age_s = _age_s(self.looked_ns if self.pulse else self.owner.renewed_ns)
-        return None if self.is_alive and (age_s or 0) >= SILENT_S else age_s
+        return None if self.is_alive and not _is_recent(age_s or 0) else age_s
 
     def pending(self, key: str) -> list[UnsavedReport]:
         """Returns the listed changes at or below a key; "." is the top."""
@@ -140,15 +149,16 @@ def _age_s(at_ns: int) -> float | None:
     return max(0.0, age_s) if age_s > -SKEW_S else None
 
 
+def _is_recent(age_s: float) -> bool:
+    return judge_life(LifeEvidence(age_s), GLANCE) is Life.LIVE
+
+
 def read_job(store: Path) -> JobSight:
-    try:
-        with hidden_folder(store) as folder:
-            pulse, looked_ns = read_note(folder, PULSE, JobPulse)
-            details, _ = read_note(folder, DETAILS, JobDetails)
-            end, _ = read_note(folder, EXIT, JobExit)
-            owner, _ = read_note(folder, "owner", Owner)
-    except OSError:
-        return JobSight()
+    board = DirectoryBoard(store / HIDDEN)
+    pulse, looked_ns = board.peek(PULSE, JobPulse)
+    details, _ = board.peek(DETAILS, JobDetails)
+    end, _ = board.peek(EXIT, JobExit)
+    owner, _ = board.peek(OWNER, Owner)
     if owner is None:
         return JobSight()
     if pulse is not None and pulse.owner_id != owner.id:
@@ -172,16 +182,16 @@ def read_job(store: Path) -> JobSight:
 
 def read_marks(root: Path) -> set[tuple[str, int]]:
     """Returns the marks of jobs with their times. Unlike a claim, they also show jobs that start or have no mount."""
-    with hidden_folder(root) as folder:
-        names = (name for name in os.listdir(root / HIDDEN) if name.startswith(("start.", "bare.")))
-        return {(name, read_note(folder, name, object)[1]) for name in names}
+    board = DirectoryBoard(root / HIDDEN)
+    names = (name for name in board.names() if name.startswith(("start.", "bare.")))
+    return {(name, board.peek(name, object)[1]) for name in names}
 
 
 def has_direct_job(root: Path) -> bool:
     """Returns whether a job without a mount has recently given a sign of life. It reports no files."""
     with contextlib.suppress(OSError):
         times_ns = (at_ns for name, at_ns in read_marks(root) if name.startswith("bare."))
-        return any((_age_s(at_ns) or 0) < SILENT_S for at_ns in times_ns)
+        return any(_is_recent(_age_s(at_ns) or 0) for at_ns in times_ns)
     return False
 
 
@@ -193,15 +203,15 @@ class JobWatch:
 
     def __init__(self, first: JobSight, now_s: float) -> None:
         self.job = first
-        self.has_changed = False
         self.fresh_ns: int | None = None
         self._pulses = 0
-        self._changed_s = self._now_s = now_s
+        self._silence = Silence(gap_s=math.inf)
+        self.add(first, now_s)
 
     def add(self, job: JobSight, now_s: float) -> None:
-        before, self.job, self._now_s = self.job, job, now_s
-        if (job.owner, job.looked_ns) != (before.owner, before.looked_ns):
-            self.has_changed, self._changed_s = True, now_s
+        before, self.job = self.job, job
+        self._silence.look((job.owner, job.looked_ns), now_s)
+        self.has_changed = self._silence.broken_s > -math.inf
         if not (job.pulse and before.pulse and job.pulse.writer == before.pulse.writer):
             self._pulses, self.fresh_ns = 0, None
         elif job.looked_ns != before.looked_ns:
@@ -213,5 +223,6 @@ class JobWatch:
     def is_over(self) -> bool:
         """Whether the owner has been silent for so long that the next job would take the store."""
         owner = self.job.owner
-        is_expired = self.job.pulse is not None or owner is None or not owner.is_recent()
-        return self._now_s - self._changed_s >= (SILENT_S if is_expired else EXPIRED_S)
+        is_mount = self.job.pulse is None and owner is not None and not owner.released
+        evidence = LifeEvidence(owner.age_s() if owner else 0, self._silence.watched_s)
+        return judge_life(evidence, LOGIN_MOUNT if is_mount else LOGIN_JOB).is_over

@@ -8,9 +8,10 @@ import time
 from collections import Counter
 
 from fs.errors import CkptfsError
+from fs.safety_times import BEAT_S
+from fs.storage.boards import DirectoryBoard
 from mount.console.output import age_text, say, say_error
 from mount.login.store import PlainStore
-from mount.protocol.job_notes import MAX_BYTES, PULSE_S
 
 
 def show_logs(store: PlainStore, lines: int | None, *, follow: bool) -> None:
@@ -24,7 +25,7 @@ def show_logs(store: PlainStore, lines: int | None, *, follow: bool) -> None:
     _print(kept if lines is None else kept[max(0, len(kept) - lines) :])
     with contextlib.suppress(KeyboardInterrupt):
         while follow:
-            time.sleep(PULSE_S)
+            time.sleep(BEAT_S)
             before, kept = kept, _read(store)  # a job replaces its log as a whole
             _print(list((Counter(kept) - Counter(before)).elements()))
 
@@ -33,11 +34,8 @@ def _read(store: PlainStore) -> list[tuple[str, str]]:
     """Returns each line with the path of its log."""
     lines: list[tuple[str, str]] = []
     for path in sorted(store.path.glob(f"logs-{os.getuid()}/[0-9]*.log")):
-        with (
-            contextlib.suppress(FileNotFoundError),
-            open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file,
-        ):
-            text = file.read(MAX_BYTES).decode(errors="backslashreplace")
+        with contextlib.suppress(FileNotFoundError):
+            text = DirectoryBoard(path.parent).look(path.name)[0].decode(errors="backslashreplace")
             lines += [(str(path), line) for line in text.splitlines()]
     return lines
 

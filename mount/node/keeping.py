@@ -21,6 +21,7 @@ from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
 from fs.keeper.book import directory_of
 from fs.keeper.keeper import Keeper
 from fs.metadata.bucket_entries import path_of_key
+from fs.safety_times import DEAD_AFTER_S
 from mount.node.cluster.resting import RestingSeries
 from mount.node.coordinator import POLL_S, Coordinator, poll_s
 from mount.node.core import Core
@@ -29,7 +30,6 @@ from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import AcceptRequest, AnswerT, LookRequest, RecoveredRequest, Request
 from replicator.etcd import REQUEST_S, EtcdError
-from replicator.probes import DEAD_AFTER_S
 
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember

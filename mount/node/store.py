@@ -19,7 +19,8 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.local_ids import is_real_root, local_gid
-from fs.storage.ownership import OwnedStore, Ownership, require_known_format
+from fs.storage.owner import require_known_format
+from fs.storage.ownership import OwnedStore, Ownership
 from fs.threads import run_in_thread
 from fs.types import Attr
 from mount.node.resources import Resources, StoreClaim

@@ -12,21 +12,11 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
-import os
-from collections.abc import Iterator
-from pathlib import Path
-from typing import TypeVar
-
 import msgspec
 
-from fs.storage.base import HIDDEN
 from mount.protocol.answers import CheckpointsAnswer, UnsavedReport
 
-PULSE, DETAILS, EXIT = "job", "job-details", "job-exit"
-PULSE_S = 5.0
-MAX_BYTES = 16 << 20
-T = TypeVar("T")
+PULSE, DETAILS, EXIT, OWNER = "job", "job-details", "job-exit", "owner"
 
 
 class JobPulse(msgspec.Struct):
@@ -64,27 +54,3 @@ class JobExit(msgspec.Struct):
     owner_id: str
     renewed_ns: int
     lost_nodes: list[str]
-
-
-@contextlib.contextmanager
-def hidden_folder(store: Path) -> Iterator[int]:
-    """Yields its descriptor. Follows no link, because other users may write in a store. Raises OSError."""
-    fd = os.open(store / HIDDEN, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
-
-
-def read_note(folder_fd: int, name: str, kind: type[T]) -> tuple[T | None, int]:
-    """Returns a note, or None if it is private or damaged, and its modification time; 0 if it is missing."""
-    try:
-        # unlike stat(2), open(2) bypasses the attribute cache of NFS
-        fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder_fd)
-        with open(fd, "rb") as file:
-            mtime_ns = os.fstat(fd).st_mtime_ns
-            return msgspec.json.decode(file.read(MAX_BYTES) or b"", type=kind), mtime_ns
-    except FileNotFoundError:
-        return None, 0
-    except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):
-        return None, -1

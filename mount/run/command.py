@@ -16,20 +16,21 @@ import click
 
 from fs.errors import CkptfsError
 from fs.fuse import tether
+from fs.safety_times import CLAIM_S
 from fs.storage.base import HIDDEN, ObjectStore
+from fs.storage.boards import board_in_home, board_in_store
 from fs.storage.options import S3Options, open_store, preload_store
 from fs.syscalls import memfd_create
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
 from mount.console.output import say_error, say_warnings, warn_of_repeats
-from mount.run.claiming.claim import CLAIM_S, JobClaim, had_cluster
+from mount.run.claiming.claim import JobClaim, had_cluster
 from mount.run.claiming.entry import JobEntry
-from mount.run.claiming.presence import StartNotes, StartPresence
+from mount.run.claiming.presence import StartPresence
 from mount.run.claiming.turns import Action, Phase
 from mount.run.leaving import guard
 from mount.run.leaving.job_end import CommandEnd, EndOptions, JobEnd
 from mount.run.leftovers import leftovers
-from mount.run.meeting.boards import board_in_home, board_in_store
 from mount.run.meeting.meeting import Meeting, gather
 from mount.run.mounting import covering
 from mount.run.mounting.job_mount import JobMount
@@ -244,7 +245,7 @@ def _serve(
     mark = JobMark(given, bool(step and step.step), inode_of(settings.store_directory))
     mount = JobMount(private, path, loaded, options, claim, mark=mark, command=command)
     with contextlib.ExitStack() as stack:
-        presence = StartPresence(StartNotes(view.covered or path))
+        presence = StartPresence(view.covered or path)
         stack.callback(presence.close)
         action, meeting = None, None
         if view.covered is not None and claim is not None:

@@ -210,7 +210,7 @@ def test_scripts_pass_the_linter() -> None:
 
 def test_slurm_prolog_recognises_messages_that_exist() -> None:
     patterns = re.findall(r'\*"( [a-z ]+)"\*\)', (DEPLOY / "slurm/prolog.sh").read_text())
-    messages = (REPO_ROOT / "fs/storage/ownership.py").read_text()
+    messages = "".join(path.read_text() for path in REPO_ROOT.glob("fs/storage/owner*.py"))
     assert len(patterns) == 2
     assert all(pattern in messages for pattern in patterns)
 

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import json
 import math
 import os
@@ -26,13 +27,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fs.errors import CkptfsError
+from fs.safety_times import NFS_DELAY_S
+from fs.storage.boards import DirectoryBoard
 from fs.storage.directory.listing import SCRATCH
+from fs.storage.liveness import Silence
 from mount.run.node.start_waits import FIRST_NOTICE_S, WaitNotice
 from mount.run.scheduler.step import find_step, find_tasks
 
 BEAT_S, POLL_S, SLOW_POLL_S = 0.5, 0.005, 0.1
-MEET_S = SILENT_S = 120.0  # NFS may show a change a minute late
-STALE_S = 600.0
+MEET_S = SILENT_S = 2 * NFS_DELAY_S
+STALE_S = 5 * SILENT_S
 
 
 class CrewPlace(NamedTuple):
@@ -68,7 +72,9 @@ class Crew:
         self.place = place
         self._check_signals = check_signals
         self._turn = 0
-        self._signs: dict[str, tuple[float | None, float]] = {}
+        self._notes = DirectoryBoard(path / "notes")
+        self._answers = DirectoryBoard(path / "answers")
+        self._silences: dict[str, Silence] = {}
         self._checked_s = 0.0
 
     def gather(self, value: object = None) -> list[Any]:
@@ -77,17 +83,17 @@ class Crew:
         if self.place.part == 1:
             return [value]
         self._turn += 1
-        answer = self.path / f"answers/{self._turn}"
+        turn = str(self._turn)
         try:
-            _publish(self.path / f"notes/{self._turn}.{self.place.rank}", [self.place.part, value])
+            self._notes.write(f"{turn}.{self.place.rank}", json.dumps([self.place.part, value]))
             if self.place.rank == 0:
-                _publish(answer, self._collect())
+                self._answers.write(turn, json.dumps(self._collect()))
             for _ in _polls():
                 # NFS would remember the failed lookup of a name
-                if answer.name in os.listdir(answer.parent):
+                if turn in self._answers.names():
                     break
                 self.check()
-            return list(json.loads(answer.read_text()))
+            return list(json.loads(self._answers.look(turn)[0]))
         except FileNotFoundError:
             self._check_signals()
             raise CrewStopped from None
@@ -95,9 +101,9 @@ class Crew:
     def _collect(self) -> list[Any]:
         values, whole = [], 0.0
         for _ in _meeting(self.path.parent) if self._turn == 1 else _polls():
-            for note in list((self.path / "notes").glob(f"{self._turn}.*")):
-                part, value = json.loads(note.read_text())
-                note.unlink()
+            for name in fnmatch.filter(self._notes.names(), f"{self._turn}.*"):
+                part, value = json.loads(self._notes.look(name)[0])
+                self._notes.remove(name)
                 values.append(value)
                 whole += part
             if whole > 1 or math.isclose(whole, 1):
@@ -120,10 +126,8 @@ class Crew:
         self._checked_s = time.monotonic()
 
     def _is_silent(self, rank: str) -> bool:
-        sign_s = _touched_s(self.path / "tasks" / rank)
-        if rank not in self._signs or self._signs[rank][0] != sign_s:
-            self._signs[rank] = sign_s, time.monotonic()
-        return time.monotonic() - self._signs[rank][1] > SILENT_S
+        silence = self._silences.setdefault(rank, Silence(gap_s=math.inf))
+        return silence.look(_touched_s(self.path / "tasks" / rank), time.monotonic()) > SILENT_S
 
     def stop(self) -> None:
         """Makes the other tasks fail."""
@@ -185,7 +189,7 @@ def _try_writing(directory: Path) -> None:
     path = directory / f"{SCRATCH}{secrets.token_hex(8)}"
     try:
         path.mkdir(mode=0o700)
-        _publish(path / "note", None)
+        DirectoryBoard(path).write("note", "text")
     finally:
         shutil.rmtree(path, ignore_errors=True)
 
@@ -236,17 +240,7 @@ def _meeting(directory: Path) -> Iterator[float]:
         yield waited_s
 
 
-def _publish(path: Path, value: object) -> None:
-    draft = path.with_name(f".{path.name}")
-    draft.write_text(json.dumps(value))
-    draft.rename(path)
-
-
 def _touched_s(path: Path) -> float | None:
     with contextlib.suppress(OSError):
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # unlike stat, it asks the server of NFS
-        try:
-            return os.fstat(fd).st_mtime
-        finally:
-            os.close(fd)
+        return DirectoryBoard(path.parent).look(path.name)[1].st_mtime
     return None

@@ -1,8 +1,8 @@
 """Spares a job the wait for a claim on its object store that nobody uses any more.
 
 Invariants:
-- A claim ends for good only on proof (`has_ended`). A start that is only silent loses it too, or no job could follow a
-  dead node. But that start takes it back if it returns (fs.storage.ownership).
+- A claim ends for good only on proof (fs.storage.liveness). A start that is only silent loses it too, or no job could
+  follow a dead node. But that start takes it back if it returns (fs.storage.ownership).
 - A job that has changed nothing leaves the store to a predecessor whose files wait in RAM on other nodes.
 - CLAIM_NOTE describes the start that owns the store. It stays until a job has finished and released the store.
 - A job releases its own claim only if its database has the ID, and all nodes have unmounted.
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import math
 import os
 import socket
 import time
@@ -23,37 +22,23 @@ from typing import NamedTuple
 import msgspec
 
 from fs.errors import CkptfsError
-from fs.storage.base import (
-    OWNER_BYTES,
-    OWNER_KEY,
-    ObjectMissing,
-    ObjectStore,
-)
+from fs.safety_times import CLAIM_S, LOOK_S
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
+from fs.storage.boards import ERRORS, Board
+from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, NodeCounts, Silence, judge_life
+from fs.storage.owner import UNDECODABLE, Owner, last_owner, read_owner, release_ended
 from mount.console.output import say_error, say_warnings
-from mount.run.meeting.boards import ERRORS, Board
 from mount.run.meeting.meeting import CLAIM_NOTE
 from mount.run.node.places import is_free
 from mount.run.node.processes import pause_start
-from mount.run.node.start_waits import LOOK_S, NOTICE_S, RETRY_S, Stopwatch, WaitNotice
+from mount.run.node.start_waits import NOTICE_S, Stopwatch, WaitNotice
 from mount.run.scheduler.step import JobStep
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
 
-CLAIM_S = 130.0  # a little longer than fs.storage.ownership.EXPIRED_S
-OVERDUE_S = 30.0  # a live job renews its claim within 10 s, or a lease later
-WATCH_S = 12.0
 KNOCK_S, KNOCKS_AT_ONCE = 0.5, 64
 # without the record, the next start waits until the claim has expired
-_ERRORS = (*ERRORS, msgspec.DecodeError, UnicodeError, RecursionError)
-
-
-class _Owner(msgspec.Struct):
-    """A part of fs.storage.ownership.Owner."""
-
-    id: str
-    process: object = None
-    renewed_ns: int = 0
-    released: bool = False
+_ERRORS = (*ERRORS, *UNDECODABLE)
 
 
 class _ClaimRecord(msgspec.Struct):
@@ -70,61 +55,6 @@ class _ClaimRecord(msgspec.Struct):
     before: tuple[bytes, str] | None = None
 
 
-class ClaimEvidence(NamedTuple):
-    """The nodes of the start that has the claim.
-
-    ended: a node of the new start has their lock, or their port refuses connections
-    is_overdue: a live start would have renewed the claim
-    is_own_job: it is a step of the same job, and all its nodes had mounted
-    is_covering: the new start is under --over, and all nodes of the old one had mounted
-    """
-
-    ended: int
-    answering: int
-    silent: int
-    is_overdue: bool = False
-    is_own_job: bool = False
-    is_covering: bool = False
-
-
-def has_ended(evidence: ClaimEvidence) -> bool:
-    """Returns whether the start that has the claim is over. Pure."""
-    if evidence.answering:
-        return False  # `srun --overlap`
-    # Silent nodes are dead or cut off. A majority of them could still work, and would renew the claim.
-    if evidence.ended >= max(1, evidence.silent):
-        return True
-    return evidence.is_overdue and (
-        evidence.ended > 0 or evidence.is_own_job or evidence.is_covering
-    )
-
-
-class Silence:
-    """Watches the time of the last sign of life of a start."""
-
-    def __init__(self) -> None:
-        self._sign_s: float | None = None
-        self._looked_s = self._changed_s = -math.inf
-        self._watched_s = self.age_s = 0.0
-
-    def note(self, sign_s: float) -> None:
-        now_s = time.monotonic()
-        if sign_s == self._sign_s:
-            self._watched_s += min(now_s - self._looked_s, LOOK_S)
-        else:
-            self._watched_s, self._changed_s = 0.0, self._looked_s
-        self._sign_s, self._looked_s, self.age_s = sign_s, now_s, time.time() - sign_s
-
-    def was_broken_within(self, seconds: float) -> bool:
-        """Returns whether a new sign has lately come."""
-        return time.monotonic() - self._changed_s < seconds
-
-    @property
-    def is_overdue(self) -> bool:
-        # The age alone could come from a wrong clock, or an outage of the store.
-        return self._watched_s >= WATCH_S and max(self.age_s, self._watched_s) > OVERDUE_S
-
-
 def place_of(run: RunDir) -> str:
     """Identifies the lock of a job's name, as MACHINE-LOCK. Only one `ckptfs run` at a time has it."""
     machine = socket.gethostname(), Path("/proc/sys/kernel/random/boot_id").read_text()
@@ -139,21 +69,10 @@ def _machines(places: Collection[str]) -> set[str]:
     return {place.partition("-")[0] for place in places}
 
 
-def _owner(store: ObjectStore) -> _Owner:
-    return msgspec.json.decode(store.read(OWNER_KEY, OWNER_BYTES)[0], type=_Owner)
-
-
-def last_owner(store: ObjectStore) -> str:
-    """Returns the ID of the last owner of a store; "" if it has no valid record. Raises StoreError."""
-    with contextlib.suppress(ObjectMissing, msgspec.DecodeError, UnicodeError, RecursionError):
-        return _owner(store).id
-    return ""
-
-
 def had_cluster(store: ObjectStore | None) -> bool:
     """Returns whether the last owner of a store is known to be a cluster."""
     with contextlib.suppress(*_ERRORS):
-        return store is not None and _owner(store).process is None
+        return store is not None and read_owner(store).process is None
     return False
 
 
@@ -164,9 +83,7 @@ def release(store: ObjectStore, run: RunDir) -> None:
         2
     ):  # another node, or a last request of the worker, may write at the same moment
         try:
-            if not _owner(store).released:
-                from fs.storage.ownership import release_ended  # slow to import
-
+            if not read_owner(store).released:
                 release_ended(store, _owner_id(run))
             return
         except _ERRORS as error:
@@ -235,7 +152,7 @@ class JobClaim:
         waited, notice, has_said = Stopwatch(), WaitNotice(NOTICE_S), False
         while True:
             try:
-                owner = _owner(self.store)
+                owner = read_owner(self.store)
                 record, refusal = self._read(owner.id), ""
                 if not owner.released:
                     nodes = known if owner.id == known_id else {}
@@ -243,7 +160,7 @@ class JobClaim:
                 elif record and record.places and set(places).isdisjoint(record.places.values()):
                     note = msgspec.json.encode(msgspec.structs.replace(record, before=None))
                     self._before = bytes(self.store.read(OWNER_KEY, OWNER_BYTES)[0]), note.decode()
-            except (ObjectMissing, msgspec.DecodeError, UnicodeError, RecursionError):
+            except (ObjectMissing, *UNDECODABLE):
                 return Predecessor()
             if not refusal:
                 return Predecessor(owner.id, record is not None)
@@ -253,7 +170,7 @@ class JobClaim:
                 say_error(f"waiting up to {CLAIM_S:.0f} s: {refusal}")
                 has_said = True
             notice.update(f"the end of the last owner of {self.store.describe()}")
-            pause_start(RETRY_S)
+            pause_start(LOOK_S)
 
     def _release_if_ended(
         self,
@@ -263,25 +180,23 @@ class JobClaim:
         known: Mapping[str, str],
     ) -> str:
         """Returns why the store is not free, or ""."""
-        from fs.storage.ownership import Owner, release_ended  # slow to import
-
-        owner = msgspec.json.decode(self.store.read(OWNER_KEY, OWNER_BYTES)[0], type=Owner)
-        record = record or _ClaimRecord(owner_id, "", 0)
-        self._silence.note(owner.renewed_ns / 1e9)
-        # Release 0.5.0 renews less often.
-        is_overdue = bool(record.places) and self._silence.is_overdue
-        me = Owner.of_mount("", str(self._run.path), os.getpid())
-        is_requeued = record.job == self._job and record.restarts < self._restarts
-        is_over = is_proved = is_requeued or owner.has_ended_for(me)
-        if not is_proved:
-            evidence = self._gather(record, places, known)
-            is_proved = has_ended(evidence)
-            is_over = has_ended(
-                evidence._replace(is_overdue=is_overdue)
-            ) or owner.may_be_replaced_by(me)
-        if not (is_over and release_ended(self.store, owner_id, may_return=not is_proved)):
+        owner, record = read_owner(self.store), record or _ClaimRecord(owner_id, "", 0)
+        watched_s = self._silence.look(owner.renewed_ns, time.monotonic())
+        evidence = owner.evidence_for(Owner.of_mount("", str(self._run.path), os.getpid()))
+        if record.job == self._job and record.restarts < self._restarts:
+            evidence = evidence._replace(has_left=True)  # Slurm has requeued the job
+        nodes = NodeCounts() if evidence.has_left else self._gather(record, places, known)
+        life = judge_life(evidence._replace(nodes=nodes))
+        # A start that follows a job does not wait for the expiry. Release 0.5.0 has no places, and renews less often.
+        has_mounted = bool(record.addresses) or "" in record.places
+        follows = nodes.ended or (has_mounted and (self._covers or record.job == self._job != ""))
+        if follows and record.places and not life.is_over:
+            evidence = LifeEvidence(owner.age_s(), watched_s, exists=nodes.answering > 0)
+            life = judge_life(evidence, NEXT_JOB)
+        may_return = life is Life.SILENT
+        if not (life.is_over and release_ended(self.store, owner_id, may_return=may_return)):
             return owner.refusal(self.store)
-        if not (is_proved or evidence.ended):
+        if may_return and not nodes.ended:
             say_error(
                 f"{self.store.describe()}: its last job has been silent for {owner.age_s():.0f} s, so this one starts; "
                 "if that job is only paused, both will upload their files"
@@ -292,24 +207,24 @@ class JobClaim:
         """Returns whether a silent start that has mounted at some *places* provably still exists on all of them."""
         here = place_of(self._run)
         with contextlib.suppress(*_ERRORS):
-            record = self._read(_owner(self.store).id)
+            record = self._read(read_owner(self.store).id)
             if record is None or not places.issubset(record.places.values()):
                 return False
             if set(record.places.values()) == {here}:
                 return not is_free(self._run)
-            evidence = self._gather(record, (), {}, is_near=here in places)
-            return evidence.answering >= len(places) and not evidence.silent
+            nodes = self._gather(record, (), {}, is_near=here in places)
+            return nodes.answering >= len(places) and not nodes.silent
         return False
 
     def has_ended_at(self, places: frozenset[str], free: Collection[str]) -> bool:
         """Returns whether a start that has mounted at some *places* is over. *free*: places without a lock."""
         with contextlib.suppress(*_ERRORS):
-            if (owner := _owner(self.store)).released:
+            if (owner := read_owner(self.store)).released:
                 return True  # its first node has died, and the others have finished
-            self._silence.note(owner.renewed_ns / 1e9)
+            self._silence.look(owner.renewed_ns, time.monotonic())
             record = self._read(owner.id)
             if record is not None and places.issubset(record.places.values()):
-                return has_ended(self._gather(record, free, {}))
+                return judge_life(LifeEvidence(nodes=self._gather(record, free, {}))) is Life.ENDED
         return False
 
     def _gather(
@@ -319,7 +234,7 @@ class JobClaim:
         known: Mapping[str, str],
         *,
         is_near: bool = False,
-    ) -> ClaimEvidence:
+    ) -> NodeCounts:
         from concurrent.futures import ThreadPoolExecutor  # slow to import
 
         from replicator.probes import Knock, knock
@@ -345,22 +260,10 @@ class JobClaim:
         with ThreadPoolExecutor(KNOCKS_AT_ONCE) as pool:
             knocks = list(pool.map(ask, addresses.keys() - ended))
         refused, answering = knocks.count(Knock.REFUSED), knocks.count(Knock.ANSWERED)
-        silent, has_mounted = (
-            len(knocks) - refused - answering,
-            bool(record.addresses) or "" in record.places,
-        )
-        return ClaimEvidence(
-            len(ended) + refused,
-            answering,
-            silent,
-            is_own_job=is_own_job and has_mounted,
-            is_covering=self._covers and has_mounted,
-        )
+        return NodeCounts(len(ended) + refused, answering, len(knocks) - refused - answering)
 
     def succeed(self, last_id: str, new_id: str, *, may_return: bool = False) -> bool:
         """Replaces the last owner, which has ended. Returns False if the store has another. Raises StoreError."""
-        from fs.storage.ownership import release_ended  # slow to import
-
         self._before = None  # this start uses RAM of an earlier one, or gives it up
         with contextlib.suppress(ObjectMissing):
             # the answer to an earlier attempt may have been lost
@@ -373,7 +276,7 @@ class JobClaim:
         with contextlib.suppress(*_ERRORS):
             if not (owner_id or addresses or self._job or self._covers):
                 return  # the claim of a lone mount names its process
-            owner_id = owner_id or _owner(self.store).id
+            owner_id = owner_id or read_owner(self.store).id
             if addresses and (before := self._read(owner_id)):
                 places, addresses = before.places | places, before.addresses | addresses
             record = _ClaimRecord(
@@ -393,7 +296,7 @@ class JobClaim:
         if not self.is_unwritten:
             return False
         data, info = self.store.read(OWNER_KEY, OWNER_BYTES)
-        owner = msgspec.json.decode(data, type=_Owner)
+        owner = msgspec.json.decode(data, type=Owner)
         if (record := self._read(owner.id)) is None or not owner.released:
             return False
         if owner.id != _owner_id(self._run):
@@ -407,7 +310,7 @@ class JobClaim:
     def finish(self) -> None:
         """Call it before the RAM of a job is freed. Does nothing while other nodes have the claim."""
         with contextlib.suppress(*_ERRORS):
-            if (owner := _owner(self.store)).released and not self._give_back():
+            if (owner := read_owner(self.store)).released and not self._give_back():
                 if (self._run.path / OWNERS_FILE).exists():
                     # a node that has died earlier must not bring back files that the job has deleted since
                     self.succeed(_owner_id(self._run), f"{owner.id}-finished")

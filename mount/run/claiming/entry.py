@@ -24,12 +24,20 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from fs.errors import CkptfsError
+from fs.safety_times import BEAT_S, FRESH_S
+from fs.storage.base import HIDDEN
+from fs.storage.boards import ERRORS, DirectoryBoard, make_hidden
+from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, Silence, judge_life
 from fs.storage.process import Process
 from mount.console.output import say_error, say_warnings
-from mount.run.claiming.claim import JobClaim, Silence, place_of
-from mount.run.claiming.presence import BEAT_S, Sighting, StartNotes, StartPresence
+from mount.run.claiming.claim import JobClaim, place_of
+from mount.run.claiming.presence import (
+    StartPresence,
+    read_starts,
+    remove_forgotten,
+    remove_start,
+)
 from mount.run.claiming.turns import Action, JobStart, Phase, Turn, choose_turn, phase_for
-from mount.run.meeting.boards import ERRORS, make_hidden
 from mount.run.meeting.meeting import Meeting, Stage, pauses
 from mount.run.node import places
 from mount.run.node.processes import pause_start
@@ -53,14 +61,14 @@ _AWAITED = {
 
 
 class OtherStarts:
-    """Follows the starts in *notes* that matter to *me*. Create it before the nodes meet.
+    """Follows the starts on *board* that matter to *me*. Create it before the nodes meet.
 
     `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist,
     with the time of that proof.
     """
 
-    def __init__(self, notes: StartNotes, me: JobStart, claim: JobClaim) -> None:
-        self._notes = notes
+    def __init__(self, board: DirectoryBoard, me: JobStart, claim: JobClaim) -> None:
+        self._board = board
         self._me = me
         self._claim = claim
         self._silences: dict[str, Silence] = {}
@@ -72,41 +80,36 @@ class OtherStarts:
 
     @property
     def alive(self) -> set[str]:
-        beating = {
-            name for name, one in self._silences.items() if one.was_broken_within(2 * BEAT_S)
-        }
+        since_s = time.monotonic() - FRESH_S
+        beating = {name for name, one in self._silences.items() if one.broken_s > since_s}
         return beating | self.paused.keys()
 
     def _look(self) -> list[JobStart]:
         starts = []
-        for sighting in self._notes.read(self._me.job):
-            if sighting.start.id == self._me.id:
+        for start, touched_s in read_starts(self._board, self._me.job).items():
+            if start.id == self._me.id:
                 continue
-            if self._has_ended(sighting):
-                self._notes.remove(sighting.start)
+            if self._life_of(start, touched_s).is_over:
+                remove_start(self._board, start)
             else:
-                starts.append(sighting.start)
+                starts.append(start)
         return starts
 
-    def _has_ended(self, sighting: Sighting) -> bool:
-        start, me = sighting.start, self._me
-        if start.is_of_job(me) and start.restarts < me.restarts:
-            return True  # Slurm has requeued the job
-        if start.process and me.process and start.process.has_ended_for(me.process):
-            return True
-        silence = self._silences.setdefault(start.id, Silence())
-        silence.note(sighting.touched_s)
-        if (
-            silence.is_overdue
-            and time.monotonic() < self.paused.get(start.id, -math.inf) + NOTICE_S / 2
-        ):
-            return False  # each knock stays in the backlog of a paused node
-        self.paused.pop(start.id, None)
-        if silence.is_overdue and start.has_mounted and self._claim.is_paused_at(start.places):
+    def _life_of(self, start: JobStart, touched_s: float) -> Life:
+        me, now_s = self._me, time.monotonic()
+        is_requeued = start.is_of_job(me) and start.restarts < me.restarts
+        has_died = bool(start.process and me.process and start.process.has_ended_for(me.process))
+        watched_s = self._silences.setdefault(start.id, Silence()).look(touched_s, now_s)
+        # the proof is kept for a while, because each knock stays in the backlog of a paused node
+        exists = now_s < self.paused.get(start.id, -math.inf) + NOTICE_S / 2
+        evidence = LifeEvidence(time.time() - touched_s, watched_s, is_requeued or has_died, exists)
+        life = judge_life(evidence, NEXT_JOB)
+        if life is Life.SILENT and start.has_mounted and self._claim.is_paused_at(start.places):
             # Slurm has suspended it, and given its node to this job
-            self.paused[start.id] = time.monotonic()
-            return False
-        return silence.is_overdue
+            life, self.paused[start.id] = Life.PAUSED, time.monotonic()
+        if life is not Life.PAUSED:
+            self.paused.pop(start.id, None)
+        return life
 
     def find(self, free: set[str]) -> list[JobStart]:
         """Returns those that have not ended. *free*: the places of this start without a lock. Raises OSError."""
@@ -116,7 +119,7 @@ class OtherStarts:
             for start in doubted:
                 unlocked = free if start.id in self.earlier else set()
                 if start.places <= unlocked or self._claim.has_ended_at(start.places, unlocked):
-                    self._notes.remove(start)
+                    remove_start(self._board, start)
                     starts.remove(start)
             self._knock_s = time.monotonic() + KNOCK_S
         return starts
@@ -136,10 +139,10 @@ class JobEntry:
         self._directory = directory
         self._run = run
         self._claim = claim
-        self._notes = StartNotes(directory)
+        self._board = DirectoryBoard(directory / HIDDEN)
         job, restarts = job_of(os.environ, step), restarts_of(os.environ)
         self._me = JobStart(secrets.token_hex(8), job, restarts, process=Process.of(os.getpid()))
-        self._others = OtherStarts(self._notes, self._me, claim)
+        self._others = OtherStarts(self._board, self._me, claim)
         self._presence = presence
         self._uploads: OwnerUploads | None = None
         self._catch_up_until_s = 0.0
@@ -194,7 +197,7 @@ class JobEntry:
 
     def _decide(self, meeting: Meeting | None, free: set[str], why_bare: str) -> Turn:
         with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
-            if not self._notes.path.exists():
+            if not self._board.path.exists():
                 make_hidden(self._claim.store)
         notice, shown = WaitNotice(3 * BEAT_S), None
         failing = Stopwatch()
@@ -261,7 +264,7 @@ class JobEntry:
         self._presence.keep(self._me, phase)
         if action is Action.MOUNT:
             with contextlib.suppress(OSError):
-                self._notes.remove_forgotten()
+                remove_forgotten(self._board)
         elif action is Action.BARE:
             if cause is not None:
                 does = (

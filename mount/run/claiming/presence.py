@@ -19,31 +19,21 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from fs.safety_times import BEAT_S, RETURN_S
 from fs.storage.base import HIDDEN
+from fs.storage.boards import DirectoryBoard
 from fs.storage.directory.updated_files import BARE_END_NOTE
 from mount.run.claiming.turns import JobStart, Phase
-from mount.run.meeting.boards import NOTE_BYTES
 from mount.system.namespaces import true_identity
 
-BEAT_S = 5.0
 LAST_SAVE_S = 300.0  # a command that outlasts a signal for this long goes on
-CLOSE_S, FORGOTTEN_S = 10.0, 86_400.0
-_NOTE = re.compile(r"(?P<kind>start|bare)\.(?P<job>[0-9a-f]{12})\.[0-9a-f]+(?P<draft>\.new)?")
-
-
-class Sighting(NamedTuple):
-    """The note of a start."""
-
-    start: JobStart
-    touched_s: float
+CLOSE_S = 10.0
+_NOTE = re.compile(r"(?P<kind>start|bare)\.(?P<job>[0-9a-f]{12})\.[0-9a-f]+")
 
 
 def _job_word(job: str) -> str:
@@ -54,87 +44,37 @@ def _name(start: JobStart) -> str:
     return f"{'bare' if start.phase is Phase.BARE else 'start'}.{_job_word(start.job)}.{start.id}"
 
 
-def _open_at(directory_fd: int, name: str, flags: int) -> int:
-    return os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=directory_fd)
+def read_starts(board: DirectoryBoard, job: str) -> dict[JobStart, float]:
+    """Returns the starts that matter to a job, with the times of their notes. Raises OSError."""
+    starts = {}
+    with contextlib.suppress(FileNotFoundError):
+        for note in filter(None, map(_NOTE.fullmatch, board.names())):
+            if note["kind"] == "start" or note["job"] == _job_word(job):
+                with contextlib.suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
+                    data, status = board.look(note[0])
+                    if _name(start := msgspec.json.decode(data, type=JobStart)) == note[0]:
+                        starts[start] = status.st_mtime
+    return starts
 
 
-class StartNotes:
-    """The notes in the store *directory*. All methods raise OSError."""
+def remove_start(board: DirectoryBoard, start: JobStart) -> None:
+    with contextlib.suppress(PermissionError):
+        board.remove(_name(start))
 
-    def __init__(self, directory: Path) -> None:
-        self.path = directory / HIDDEN
 
-    @contextlib.contextmanager
-    def _opened(self) -> Iterator[int]:
-        fd = os.open(self.path, os.O_DIRECTORY | os.O_NOFOLLOW)  # other users may write in a store
-        try:
-            yield fd
-        finally:
-            os.close(fd)
-
-    def read(self, job: str) -> list[Sighting]:
-        """Returns the starts that matter to a job."""
-        sightings = []
-        with contextlib.suppress(FileNotFoundError), self._opened() as fd:
-            for note in filter(None, map(_NOTE.fullmatch, os.listdir(fd))):
-                if note["draft"] or (note["kind"] == "bare" and note["job"] != _job_word(job)):
-                    continue
-                # NFS asks its server for the time of a file only at an open
-                with (
-                    contextlib.suppress(FileNotFoundError, ValueError, msgspec.DecodeError),
-                    open(note[0], "rb", opener=partial(_open_at, fd)) as file,
-                ):
-                    start = msgspec.json.decode(file.read(NOTE_BYTES) or b"", type=JobStart)
-                    if _name(start) == note[0]:
-                        sightings.append(Sighting(start, os.fstat(file.fileno()).st_mtime))
-        return sightings
-
-    def write(self, start: JobStart) -> None:
-        draft = f"{_name(start)}.new"
-        with self._opened() as fd:
-            try:
-                with open(draft, "xb", opener=partial(_open_at, fd)) as file:
-                    with contextlib.suppress(PermissionError):
-                        os.fchmod(file.fileno(), 0o644)
-                    file.write(msgspec.json.encode(start))
-                os.replace(draft, _name(start), src_dir_fd=fd, dst_dir_fd=fd)
-            except OSError:
-                os.unlink(draft, dir_fd=fd)
-                raise
-
-    def touch(self, start: JobStart) -> None:
-        try:
-            os.utime(self.path / _name(start), (time.time(),) * 2, follow_symlinks=False)
-        except FileNotFoundError:
-            self.write(start)
-
-    def remove(self, start: JobStart) -> None:
-        with contextlib.suppress(FileNotFoundError, PermissionError), self._opened() as fd:
-            os.unlink(_name(start), dir_fd=fd)
-
-    def note_bare_end(self) -> None:
-        """Tells a mount that its pending changes may still meet those of another job."""
-        with self._opened() as fd:
-            if any(name.startswith("start.") for name in os.listdir(fd)):
-                name = f"{BARE_END_NOTE}{true_identity().uid}"
-                with open(name, "ab", opener=partial(_open_at, fd)) as file:
-                    os.utime(file.fileno(), (time.time(),) * 2)
-                    os.fchmod(file.fileno(), 0o644)
-
-    def remove_forgotten(self) -> None:
-        """Removes the notes of killed starts that no other one reads."""
-        with self._opened() as fd:
-            for name in filter(_NOTE.fullmatch, os.listdir(fd)):
-                with contextlib.suppress(FileNotFoundError, PermissionError):
-                    if time.time() - os.lstat(name, dir_fd=fd).st_mtime > FORGOTTEN_S:
-                        os.unlink(name, dir_fd=fd)
+def remove_forgotten(board: DirectoryBoard) -> None:
+    """Removes the notes and drafts of killed starts that no other one reads. Raises OSError."""
+    for name in filter(_NOTE.search, board.names(with_drafts=True)):
+        if board.age_s(name) > RETURN_S:
+            with contextlib.suppress(PermissionError):
+                board.remove(name)
 
 
 class StartPresence:
-    """The note of this start. It does nothing on a node that has not called `keep`."""
+    """The note of this start in the store *directory*. It does nothing on a node that has not called `keep`."""
 
-    def __init__(self, notes: StartNotes) -> None:
-        self._notes = notes
+    def __init__(self, directory: Path) -> None:
+        self._board = DirectoryBoard(directory / HIDDEN)
         self._shown: JobStart | None = None
         self._phase: Phase | None = None
         self._signalled_s = -math.inf
@@ -146,13 +86,23 @@ class StartPresence:
         """Replaces, touches or removes the note. In a full store, the claim alone keeps the starts apart."""
         with contextlib.suppress(OSError):
             if self._shown is not None and (start is None or _name(start) != _name(self._shown)):
-                self._notes.remove(self._shown)
+                remove_start(self._board, self._shown)
                 self._shown = None
             if start is not None:
+                text = msgspec.json.encode(start).decode()
                 if start != self._shown:
-                    self._notes.write(start)
+                    self._board.write(_name(start), text, is_public=True)
                     self._shown = start
-                self._notes.touch(start)  # the clock of a file server may be wrong
+                self._touch(_name(start), text)
+
+    def _touch(self, name: str, text: str = "") -> None:
+        """Gives a note the time of this machine, because the clock of a file server may be wrong."""
+        path, times_s = self._board.path / name, (time.time(),) * 2
+        try:
+            os.utime(path, times_s, follow_symlinks=False)
+        except FileNotFoundError:
+            self._board.write(name, text, is_public=True)
+            os.utime(path, times_s, follow_symlinks=False)
 
     def keep(self, start: JobStart, phase: Phase | None) -> None:
         """Shows a start until `close`. *phase*: None for no note until `enter`."""
@@ -180,7 +130,9 @@ class StartPresence:
             self._changed.clear()
         if self._phase is Phase.BARE:
             with contextlib.suppress(OSError):
-                self._notes.note_bare_end()
+                # the pending changes of a mount may still meet those of this job
+                if any(name.startswith("start.") for name in self._board.names()):
+                    self._touch(f"{BARE_END_NOTE}{true_identity().uid}")
         self.show(None)
 
     def close(self) -> None:

@@ -24,10 +24,10 @@ from fs.metadata.store_identity import arena_id, recorded_store
 from fs.policy.rules import Policy
 from fs.storage.base import ObjectStore
 from fs.storage.options import S3Options, open_store
+from fs.storage.owner import last_owner
 from mount.config import active
 from mount.console.output import count_text, say
 from mount.lifecycle import MountBusy, discard_arena
-from mount.run.claiming.claim import last_owner
 from mount.run.leftovers.leftover_files import UNSAVED, LeftoverFiles, LeftVersion
 from mount.run.node import places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of, own_node

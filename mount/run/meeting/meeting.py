@@ -30,24 +30,19 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from fs.errors import CkptfsError
+from fs.safety_times import VANISHED_S
 from fs.storage.base import ObjectMissing, StoreRefused
-from mount.run.meeting.boards import ERRORS, Board, DirectoryBoard, NotPrivate
+from fs.storage.boards import ERRORS, Board, NotPrivate, PrivateBoard
 from mount.run.node.job_mark import joined_name
 from mount.run.node.processes import pause_start
-from mount.run.node.start_waits import (
-    FIRST_NOTICE_S,
-    NOTICE_S,
-    Stopwatch,
-    WaitNotice,
-    is_outage,
-)
+from mount.run.node.start_waits import FIRST_NOTICE_S, NOTICE_S, Stopwatch, WaitNotice, is_outage
 from mount.run.scheduler.step import JobStep, unique_name
 
 ALONE_S = 30.0  # a node that may have a store of its own waits this long for a second node
 GATHER_S = 300.0  # the same if that one may be late
 SECOND_BOARD_S = 5.0
 REFUSED_S = 15.0  # a start fails if its board refuses notes for this long
-ADMISSION_S = 90.0  # then a step that has not answered a latecomer counts as killed
+ADMISSION_S = VANISHED_S  # then a step that has not answered a latecomer counts as killed
 SETTLE_S = 5.0  # an elastic job starts below its limit if no node has come for this long
 RETURN_S = 30.0  # the same after an unfinished start, whose nodes may return with their RAM
 CLAIM_NOTE = "claim"  # see mount.run.claiming.claim
@@ -246,7 +241,7 @@ class Meeting:
     def tidy(self) -> None:
         """Removes the token, and the notes of killed jobs. Call it when all nodes have mounted."""
         others = [name for name in self._names if "." in name and not self._is_own(name)]
-        if self.step.shares_store and isinstance(board := self._board, DirectoryBoard):
+        if self.step.shares_store and isinstance(board := self._board, PrivateBoard):
             past = _past_their_turn(self._names)
             others = [name for name in others if name in past or board.age_s(name) > WAITING_S]
         _remove(self._board, [self._invitation, *others])

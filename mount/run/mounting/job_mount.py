@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import STORE_CHANGED, STORE_OWNED, CkptfsError
+from fs.safety_times import CLAIM_S
 from fs.storage.base import ObjectStore
 from mount.config import active
 from mount.config.loader import LoadedSettings
@@ -24,7 +25,7 @@ from mount.console.output import say, say_warnings
 from mount.lifecycle import MountBusy, check_device, prepare_mountpoint
 from mount.protocol.calls import ask_worker
 from mount.protocol.requests import NodesRequest
-from mount.run.claiming.claim import CLAIM_S, JobClaim, place_of, release
+from mount.run.claiming.claim import JobClaim, place_of, release
 from mount.run.leftovers.leftovers import retire
 from mount.run.node import unmounting
 from mount.run.node.job_mark import JobMark

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING
 
 from fs.errors import CkptfsError
 from fs.storage.base import StoreError
+from fs.storage.owner import last_owner
 from mount.console.output import count_text, say_error
 from mount.protocol.calls import ask_worker
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import CheckpointsRequest
-from mount.run.claiming.claim import Predecessor, last_owner, place_of
+from mount.run.claiming.claim import Predecessor, place_of
 from mount.run.meeting.meeting import pauses
 from mount.run.mounting.job_mount import JobMount, MountFailed
 from mount.run.node import unmounting

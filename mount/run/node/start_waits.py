@@ -25,12 +25,12 @@ from fs.storage.base import (
     TransferDamaged,
     lacks_space,
 )
+from fs.storage.liveness import Silence
 from mount.console.output import say, say_error
 from mount.run.node.processes import EXIT_SIGNAL, STOPPING, pause_start
 
 FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
 RETRY_S, FAILED_S = 2.0, 130.0
-LOOK_S = 7.0  # a longer time between two looks is a pause of the store, or of this process
 SIGNAL_LOOKS, SIGNAL_LOOK_S = 10, 0.5  # for the main thread to take a signal
 MAX_DAMAGED = 10  # transfers; then the object itself is damaged
 T = TypeVar("T")
@@ -51,15 +51,14 @@ class WaitNotice:
 
 
 class Stopwatch:
-    """Measures for how long a loop has looked at something. A pause between two looks counts as at most LOOK_S."""
+    """Measures for how long a loop has looked at something. A pause between two looks counts as at most GAP_S."""
 
     def __init__(self) -> None:
-        self._looked_s, self._watched_s = time.monotonic(), 0.0
+        self._silence = Silence()
+        self.look()
 
     def look(self) -> float:
-        before_s, self._looked_s = self._looked_s, time.monotonic()
-        self._watched_s += min(self._looked_s - before_s, LOOK_S)
-        return self._watched_s
+        return self._silence.look(None, time.monotonic())
 
 
 def is_outage(error: BaseException | None, lasted_s: float = 0.0) -> bool:

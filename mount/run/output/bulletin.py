@@ -19,6 +19,10 @@ import msgspec
 
 from fs.checkpoints.names import is_log, recognise
 from fs.errors import CkptfsError
+from fs.safety_times import BEAT_S
+from fs.storage.base import HIDDEN
+from fs.storage.boards import DirectoryBoard
+from fs.storage.owner import Owner
 from mount.config import active
 from mount.console.output import unicode_text
 from mount.protocol.answers import UnsavedReport
@@ -26,13 +30,11 @@ from mount.protocol.calls import ask_worker
 from mount.protocol.job_notes import (
     DETAILS,
     EXIT,
+    OWNER,
     PULSE,
-    PULSE_S,
     JobDetails,
     JobExit,
     JobPulse,
-    hidden_folder,
-    read_note,
 )
 from mount.protocol.requests import CheckpointsRequest, UnsavedRequest
 from mount.run.node.job_mark import own_node
@@ -43,13 +45,6 @@ CHECK_S = 30.0  # whether another node has replaced the pulse
 EXIT_S = 2.0
 
 
-class _OwnerId(msgspec.Struct):
-    """A part of fs.storage.ownership.Owner."""
-
-    id: str
-    renewed_ns: int = 0
-
-
 class Bulletin:
     """The notes of the mount *run*. The first node writes them until `update` names the elected one."""
 
@@ -57,7 +52,7 @@ class Bulletin:
         self._run = run
         self._is_writer = is_first
         self._writer = secrets.token_hex(8)
-        self._store: Path | None = None
+        self._board: DirectoryBoard | None = None
         self._owner_id = ""
         self._serial = 0
         self._problems: dict[str, str] = {}
@@ -87,15 +82,15 @@ class Bulletin:
     def note_exit(self, lost_nodes: set[str]) -> None:
         """Says that the cluster has ended, unless it has uploaded all files. Call it after the unmount."""
 
-        def write(store: Path) -> None:
-            with contextlib.suppress(OSError), hidden_folder(store) as folder:
-                owner, _ = read_note(folder, "owner", _OwnerId)
-                if owner is not None and owner.id == self._owner_id:
-                    note = JobExit(owner.id, owner.renewed_ns, sorted(lost_nodes))
-                    os.close(self._write(folder, EXIT, note, 0o644, time.time_ns()))
+        def write(board: DirectoryBoard) -> None:
+            owner, _ = board.peek(OWNER, Owner)
+            if owner is not None and owner.id == self._owner_id:
+                note = JobExit(owner.id, owner.renewed_ns, sorted(lost_nodes))
+                with contextlib.suppress(OSError):
+                    self._write(board, EXIT, note, time.time_ns())
 
-        if self._store is not None and not self._is_uploaded:
-            thread = threading.Thread(target=write, args=[self._store], daemon=True)
+        if self._board is not None and not self._is_uploaded:
+            thread = threading.Thread(target=write, args=[self._board], daemon=True)
             thread.start()
             thread.join(EXIT_S)
 
@@ -104,18 +99,16 @@ class Bulletin:
             settings = active.read(self._run).settings
             if not settings.store_directory or settings.read_only:
                 return
-            self._store = store = Path(settings.store_directory)
+            self._board = board = DirectoryBoard(Path(settings.store_directory, HIDDEN))
             while not self._stop.is_set():
                 with contextlib.suppress(CkptfsError, OSError):
-                    if not self._owner_id:
-                        with hidden_folder(store) as folder:
-                            self._owner_id = _owner_id(folder)
+                    self._owner_id = self._owner_id or _owner_id(board)
                     if self._is_writer:
-                        self._publish(store)
-                self._stop.wait(PULSE_S)
+                        self._publish(board)
+                self._stop.wait(BEAT_S)
             self._close_pulse()
             if self._is_uploaded:
-                self._withdraw(store)
+                self._withdraw(board)
 
     def _look(self) -> JobDetails:
         # Open files come first: one that is closed between the two requests is then in the second answer.
@@ -145,7 +138,7 @@ class Bulletin:
             problems=list(map(unicode_text, self._problems.values())),
         )
 
-    def _publish(self, store: Path) -> None:
+    def _publish(self, board: DirectoryBoard) -> None:
         looked_ns = time.time_ns()
         details = self._look()
         if self._pulse_fd is not None and details == self._published:
@@ -164,11 +157,10 @@ class Bulletin:
         name = unicode_text(f"{f'job {job}' if job else 'a job'} on {own_node()}")
         since_ns = self._waiting_since_ns(details, looked_ns)
         pulse = JobPulse(self._owner_id, self._writer, self._serial, name, since_ns)
-        with hidden_folder(store) as folder:
-            if _owner_id(folder) == self._owner_id:
-                self._write_details(folder, details, looked_ns)
-                self._pulse_fd = self._write(folder, PULSE, pulse, 0o644, looked_ns)
-                self._published = details
+        if _owner_id(board) == self._owner_id:
+            self._write_details(board, details, looked_ns)
+            self._write(board, PULSE, pulse, looked_ns)
+            self._published = details
 
     def _waiting_since_ns(self, details: JobDetails, looked_ns: int) -> int | None:
         # A skipped step_5 never appears. But a skipped last.pt may have an old version in the store.
@@ -188,53 +180,38 @@ class Bulletin:
         }
         return min(self._first_seen_ns.values(), default=None)
 
-    def _withdraw(self, store: Path) -> None:
+    def _withdraw(self, board: DirectoryBoard) -> None:
         looked_ns, details = time.time_ns(), None
         with contextlib.suppress(CkptfsError):
             details = self._look() if self._is_writer else None
-        with hidden_folder(store) as folder:
-            if self._owner_id not in ("", _owner_id(folder)):
-                return
-            _remove(folder, PULSE)
-            _remove(folder, EXIT)
-            if details and (details.problems or details.facts.rules or details.facts.uncommitted):
-                self._write_details(folder, details, looked_ns)
-            elif self._is_writer or self._serial:
-                _remove(folder, DETAILS)  # a private file would fail a colleague's `cp -r`
+        if self._owner_id not in ("", _owner_id(board)):
+            return
+        board.remove(PULSE)
+        board.remove(EXIT)
+        if details and (details.problems or details.facts.rules or details.facts.uncommitted):
+            self._write_details(board, details, looked_ns)
+        elif self._is_writer or self._serial:
+            board.remove(DETAILS)  # a private file would fail a colleague's `cp -r`
 
-    def _write_details(self, folder: int, details: JobDetails, looked_ns: int) -> None:
+    def _write_details(self, board: DirectoryBoard, details: JobDetails, looked_ns: int) -> None:
         note = msgspec.structs.replace(details, serial=self._serial, looked_ns=looked_ns)
-        os.close(self._write(folder, DETAILS, note, 0o600, looked_ns))
+        self._write(board, DETAILS, note, looked_ns)
 
-    def _write(self, folder: int, name: str, note: object, mode: int, mtime_ns: int) -> int:
-        """Replaces a note, and returns its descriptor."""
-        temporary = f".{name}-{self._writer}"
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, dir_fd=folder)
-        try:
-            with open(os.dup(fd), "wb") as file:  # NFS sends the bytes at a close
-                file.write(msgspec.json.encode(note))
+    def _write(self, board: DirectoryBoard, name: str, note: object, mtime_ns: int) -> None:
+        mode = 0o600 if name == DETAILS else 0o644
+        with board.writing(name, msgspec.json.encode(note), mode) as fd:
             os.utime(fd, ns=(mtime_ns, mtime_ns))
-            os.replace(temporary, name, src_dir_fd=folder, dst_dir_fd=folder)
-        except OSError:
-            with contextlib.suppress(OSError):
-                os.close(fd)
-            _remove(folder, temporary)
-            raise
-        return fd
+            if name == PULSE:  # a touch by name could renew the pulse of another node
+                self._pulse_fd = os.dup(fd)
 
     def _close_pulse(self) -> None:
         if self._pulse_fd is not None:
             with contextlib.suppress(OSError):
                 os.close(self._pulse_fd)
-        self._pulse_fd = None
+        self._pulse_fd = self._published = None
 
 
-def _owner_id(folder: int) -> str:
-    if (owner := read_note(folder, "owner", _OwnerId)[0]) is None:
+def _owner_id(board: DirectoryBoard) -> str:
+    if (owner := board.peek(OWNER, Owner)[0]) is None:
         raise CkptfsError("the store has no owner")
     return owner.id
-
-
-def _remove(folder: int, name: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(name, dir_fd=folder)

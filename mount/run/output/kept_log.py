@@ -16,8 +16,8 @@ from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
 
+from fs.storage.boards import ERRORS, Board
 from mount.monitoring.log_format import one_line
-from mount.run.meeting.boards import ERRORS, Board
 
 MAX_LOGS, MAX_BYTES, MAX_PRINTED = 16, 256 << 10, 50
 PATIENCE_S = 5.0

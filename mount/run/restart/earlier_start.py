@@ -28,12 +28,11 @@ from fs.metadata.usage import FileUse, usage_of
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
 from fs.storage.checksums import digest
 from fs.storage.directory.tree import last_name, parent_of
-from fs.storage.ownership import Owner
+from fs.storage.owner import Owner, last_owner
 from fs.types import ROOT_INO, Attr
 from fs.upload.collisions import LEFT_BY_KILL, Collision, record_collisions
 from fs.upload.proof import KnownObject
 from mount.pending_uploads import find_pending_uploads
-from mount.run.claiming.claim import last_owner
 from mount.run.node.start_waits import is_outage
 from mount.run.restart.store_changes import (
     OutsideChange,

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 
 from fs.errors import CkptfsError
+from fs.safety_times import DEAD_AFTER_S
 from mount.protocol.calls import ask_within
 from mount.protocol.client import CLIENT_S
 from mount.protocol.requests import JobEndRequest, NodesRequest
@@ -85,8 +86,6 @@ class JobPeers:
 
     def dead(self, nodes: set[str], lease_s: float) -> set[str]:
         """Returns the nodes that are proved dead. Call it while etcd is silent. *lease_s*: may be infinite."""
-        from replicator.probes import DEAD_AFTER_S  # slow to import
-
         if self.outage_s > lease_s:
             return self.silent(nodes)
         # This is sooner than the worker. But the knocks of a long pause would fill the backlog of a port.

@@ -25,7 +25,8 @@ from collections.abc import Collection
 import msgspec
 
 from fs.errors import CkptfsError
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, StoreError, StoreRefused
+from fs.storage.base import ObjectMissing, StoreError, StoreRefused
+from fs.storage.owner import read_owner
 from mount.cli.status import agent_report
 from mount.console.output import say_error, say_warnings
 from mount.run.meeting.meeting import Meeting, Stage, listed
@@ -156,12 +157,10 @@ class QuorumWatch:
 
     def _has_lost_store(self) -> bool:
         """Returns whether the other side has ended the job, and removed its notes. Raises StoreError for a pause."""
-        from fs.storage.ownership import Owner  # slow to import
-
         if (claim := self._mount.claim) is None:
             return False
         try:
-            owner = msgspec.json.decode(claim.store.read(OWNER_KEY, OWNER_BYTES)[0], type=Owner)
+            owner = read_owner(claim.store)
         except (StoreRefused, ObjectMissing, msgspec.DecodeError):
             return False
         except StoreError:

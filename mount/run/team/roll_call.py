@@ -10,13 +10,10 @@ import contextlib
 import re
 from pathlib import Path
 
+from fs.safety_times import ELASTIC_VANISHED_S, ROLL_CALL_GAP_S, ROLL_CALL_S, VANISHED_S
 from mount.run.meeting.meeting import Meeting, Stage
 
 ALIVE = "alive"
-VANISHED_S = 90.0  # NFS can show a new note a minute late
-ELASTIC_VANISHED_S = 30.0  # torchrun itself gives up such a node sooner
-NOTE_S = 10.0
-LOOK_S = 5.0  # a longer time between two looks is a pause of the store, or of this node
 _NODE_RANGE = re.compile(rb"(?:--nnodes|PET_NNODES)[=\0](\d+):(?!\1\0)\d")
 
 
@@ -49,7 +46,7 @@ class BoardRollCall:
         if silent:
             meeting.refresh()
         ended = meeting.at(Stage.ENDED) | meeting.at(Stage.LEFT)
-        if silent and (ended or is_elastic) and now_s - self._noted_s >= NOTE_S:
+        if silent and (ended or is_elastic) and now_s - self._noted_s >= ROLL_CALL_S:
             self._noted_s = now_s
             meeting.post(ALIVE, f"{meeting.node}+{now_s:.0f}")
         notes = {note for note in meeting.posted(ALIVE) if note.partition("+")[0] in silent}
@@ -57,6 +54,6 @@ class BoardRollCall:
         if not (silent and may_go_on) or meeting.outage_s or notes - self._notes:
             self._unanswered_s = 0.0
         else:
-            self._unanswered_s += min(passed_s, LOOK_S)
+            self._unanswered_s += min(passed_s, ROLL_CALL_GAP_S)
         self._notes = notes
         return self._unanswered_s > (ELASTIC_VANISHED_S if is_elastic else VANISHED_S)

@@ -14,11 +14,12 @@ import msgspec
 import trio
 
 from fs.keeper.recording import RecordingVfs
+from fs.safety_times import RENEWALS_PER_LEASE
 from fs.types import FH_INO_MASK
 from mount.config.settings import Settings
 from replicator.etcd import Txn
 from replicator.etcd_space import CHECK_INTERVAL_S
-from replicator.membership import RENEWALS_PER_LEASE, has_turn
+from replicator.membership import has_turn
 from replicator.metadata.cluster_metadata import REFRESH_S, UNUSED_S
 from replicator.metadata.name_reader import MAX_KEPT_NAMES
 from replicator.metadata.records import names_head

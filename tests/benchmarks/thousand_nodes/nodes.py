@@ -18,13 +18,13 @@ import trio
 import mount
 from fs.checkpoints.records import pack
 from fs.keeper.keeper import NOTES
+from fs.safety_times import RENEWALS_PER_LEASE
 from fs.threads import for_each
 from fs.types import FH_INO_MASK
 from mount.system.run_dir import loopback_secret
 from replicator.checkpoints import keys
 from replicator.checkpoints.keys import VACANCY_NEWS
 from replicator.etcd import Etcd, Kv, Txn, follow
-from replicator.membership import RENEWALS_PER_LEASE
 from replicator.metadata import records
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.replication.copier import NOTES_PER_TXN

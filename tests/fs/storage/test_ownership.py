@@ -11,10 +11,13 @@ import msgspec.structs
 import pytest
 import trio
 
+from fs.safety_times import EXPIRED_S
 from fs.storage import nested_stores, ownership
 from fs.storage.base import OWNER_KEY, StoreError, StoreRefused
 from fs.storage.directory.store import DirectoryStore
-from fs.storage.ownership import EXPIRED_S, Owned, OwnedStore, Owner, Ownership, Process
+from fs.storage.owner import Owned, Owner
+from fs.storage.ownership import OwnedStore, Ownership
+from fs.storage.process import Process
 from tests.fs.storage.lib import s3_store
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.waiting import DEADLINE_S
@@ -63,7 +66,7 @@ def test_claim_of_another_machine_expires(monkeypatch: pytest.MonkeyPatch) -> No
     # a machine with the same host name, and the same machine after a restart with an empty arena
     same = msgspec.structs.replace(other, name=me.name)
     assert not same.may_be_replaced_by(me)
-    monkeypatch.setattr(ownership, "_booted_ns", lambda: now_ns + 1)
+    monkeypatch.setattr("fs.storage.owner._booted_ns", lambda: now_ns + 1)
     assert same.may_be_replaced_by(me)
     cluster = Owner("c", "cluster c", None, now_ns)
     assert not cluster.may_be_replaced_by(me) and not me.may_be_replaced_by(cluster)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from fs.safety_times import EXPIRED_S
 from fs.storage import ownership
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, StoreError, StoreRefused
-from fs.storage.ownership import Owned, OwnedStore, Owner, Ownership, release_ended
+from fs.storage.owner import MAX_SHARERS, Owned, Owner, release_ended
+from fs.storage.ownership import OwnedStore, Ownership
 from tests.support.nodes.memory_store import MemoryStore
 
 
@@ -61,7 +63,7 @@ def test_job_shows_its_return_before_it_writes(store):
 
 def test_new_worker_takes_the_claim_back_after_many_jobs(store):
     silent_job(store)
-    for number in range(2 * ownership.MAX_SHARERS):
+    for number in range(2 * MAX_SHARERS):
         job(store, str(number))
         release_ended(store, str(number))
     write(store, job(store, "old", knows=True))
@@ -85,7 +87,7 @@ def test_renewal_from_before_the_pause_ends_no_successor(store):
 def test_expired_claim_is_no_proof(store, monkeypatch):
     old = job(store, "old")
     with monkeypatch.context() as patch:
-        patch.setattr(ownership, "EXPIRED_S", -1)
+        patch.setattr(Owner, "age_s", lambda _: EXPIRED_S + 1)
         new = job(store, "new")
     require_sharing(store, old, new)
 

@@ -13,7 +13,8 @@ from click.testing import CliRunner
 from fs.errors import CkptfsError
 from fs.storage.directory.listing import SCRATCH
 from fs.storage.directory.store import DirectoryStore
-from fs.storage.ownership import Owned, Owner, Ownership
+from fs.storage.owner import Owned, Owner
+from fs.storage.ownership import Ownership
 from mount.bench.report import MOUNT, Row
 from mount.bench.trial import crew
 from mount.bench.trial.shard import BenchShard

@@ -14,16 +14,17 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
+from fs.safety_times import BEAT_S
 from fs.storage.base import HIDDEN
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, Intent, NameChange
 from fs.storage.manifests import ListedFile, Manifest, manifest_key, unfinished_key, write_record
-from fs.storage.ownership import Owner
+from fs.storage.owner import Owner
 from mount.cli import main
 from mount.cli.login_wait import outstanding
 from mount.login.job import JobSight, JobWatch, read_job
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.job_notes import DETAILS, EXIT, PULSE, PULSE_S, JobDetails, JobExit, JobPulse
+from mount.protocol.job_notes import DETAILS, EXIT, PULSE, JobDetails, JobExit, JobPulse
 from tests.mount.run.output.test_output import saves
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_cluster import with_etcd
@@ -83,8 +84,8 @@ class RecordedJob:
 @pytest.fixture
 def job(tmp_path, monkeypatch):
     made = RecordedJob(tmp_path / "runs/a")
-    for module in ("files", "plain_wait", "plain_status", "plain.claim"):
-        monkeypatch.setattr(f"mount.cli.{module}.time", made)
+    for module in ("cli.files", "cli.login_wait", "cli.login_status", "login.claim"):
+        monkeypatch.setattr(f"mount.{module}.time", made)
     return made
 
 
@@ -105,7 +106,7 @@ def test_wait_never_succeeds_on_an_earlier_look(is_colleague):
                 pulse = JobPulse("id", writer, 1, "", since_ns)
                 look_s += chance.uniform(0, 15)
                 sights[look_s] = JobSight(Owner("id", ""), pulse, looked_ns, details)
-                look_s += PULSE_S
+                look_s += BEAT_S
         watch = JobWatch(sights[max(at_s for at_s in sights if at_s <= began_s)], began_s)
         confirmed_s = []
         for at_s in sorted(at_s for at_s in sights if at_s > began_s):

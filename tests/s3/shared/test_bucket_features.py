@@ -8,7 +8,8 @@ import pytest
 
 from fs.storage.base import ABSENT, OWNER_KEY, KeyTaken, StoreError, StoreRefused
 from fs.storage.options import InvalidStoreOption, S3Options
-from fs.storage.ownership import Owner, Ownership
+from fs.storage.owner import Owner
+from fs.storage.ownership import Ownership
 from fs.storage.s3.minio_versions import existing_prefixes
 from fs.storage.s3.unmarked_symlinks import BATCH_OBJECTS
 from mount.config.settings import Settings

@@ -15,7 +15,8 @@ from fs.cache.arena import Arena
 from fs.metadata.database import Index
 from fs.policy.rules import Policy
 from fs.storage.base import ObjectStore
-from fs.storage.ownership import Owner, Ownership
+from fs.storage.owner import Owner
+from fs.storage.ownership import Ownership
 from fs.storage.request_metrics import MeteredStore
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
 from fs.upload.context import TransferSizes

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from fs.storage.directory.store import DirectoryStore
-from fs.storage.ownership import release_ended
+from fs.storage.owner import release_ended
 from tests.mount.run.claiming.test_other_jobs import finish, has_mount, srun, start_notes, with_etcd
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_directory_is_truth import TOOLS, bare, in_bucket

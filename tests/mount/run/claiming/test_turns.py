@@ -8,10 +8,14 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from fs.storage.ownership import Owner, Ownership, release_ended
+from fs.safety_times import WATCH_S
+from fs.storage.base import HIDDEN
+from fs.storage.boards import DirectoryBoard
+from fs.storage.owner import Owner, release_ended
+from fs.storage.ownership import Ownership
 from mount.run.claiming import claim
 from mount.run.claiming.entry import OtherStarts
-from mount.run.claiming.presence import StartNotes
+from mount.run.claiming.presence import StartPresence
 from mount.run.claiming.turns import Action, JobStart, Phase, choose_turn, phase_for
 from mount.run.meeting.meeting import Stage, gather
 from mount.run.scheduler.allocation import allocated_nodes, job_of, own_variables
@@ -90,21 +94,6 @@ def test_simultaneous_starts_have_one_mount_and_no_split():
         assert not lives, seed
 
 
-@pytest.mark.parametrize("skew_s", [-1000, 0, 1000])
-def test_only_silence_that_was_watched_counts(monkeypatch, skew_s):
-    now_s, silence = 0, claim.Silence()
-    clock = type("Clock", (), {"time": lambda: now_s, "monotonic": lambda: now_s})
-    monkeypatch.setattr(claim, "time", clock)
-    for now_s in range(101):
-        silence.note(now_s // 10 * 10 + skew_s)
-        assert not silence.is_overdue
-        assert silence.was_broken_within(11) == (now_s >= 10)
-    for now_s in range(500, 531):  # after an outage of the store
-        silence.note(100 + skew_s)
-        assert now_s > 500 or not silence.is_overdue
-    assert silence.is_overdue
-
-
 def test_released_claim_ends_the_note_of_a_dead_node(tmp_path):
     store = MemoryStore()
     Ownership(store, Owner("old", "old")).claim()
@@ -158,15 +147,15 @@ def test_job_has_one_name_and_size_in_all_its_steps():
 @pytest.mark.parametrize("is_alive", [True, False])
 def test_old_note_alone_ends_no_job(tmp_path, monkeypatch, is_alive):
     """The store has just returned after ten minutes, or the clocks differ."""
-    notes, store, now_s = StartNotes(tmp_path), MemoryStore(), 0
+    notes, store, now_s = StartPresence(tmp_path), MemoryStore(), 0
     clock = type("Clock", (), {"time": lambda: time.time() + 600, "monotonic": lambda: now_s})
-    monkeypatch.setattr(claim, "time", clock)
-    notes.path.mkdir()
-    notes.write(trainer := JobStart("1", "job-2", phase=Phase.RUNNING, places=frozenset("b")))
+    monkeypatch.setattr("mount.run.claiming.entry.time", clock)
+    (tmp_path / HIDDEN).mkdir()
+    notes.show(trainer := JobStart("1", "job-2", phase=Phase.RUNNING, places=frozenset("b")))
     Ownership(store, Owner("old", "old")).claim()
     new = claim.JobClaim(None, RunDir("new", tmp_path), store, board_of(tmp_path), covers=True)
-    others = OtherStarts(notes, ME, new)
+    others = OtherStarts(DirectoryBoard(tmp_path / HIDDEN), ME, new)
     for now_s in range(15):
         if is_alive and now_s % 5 == 4:
-            notes.touch(trainer)
-        assert others.find({"a"}) == [trainer] * (is_alive or now_s < claim.WATCH_S)
+            notes.show(trainer)
+        assert others.find({"a"}) == [trainer] * (is_alive or now_s < WATCH_S)

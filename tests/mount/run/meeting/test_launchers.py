@@ -15,13 +15,14 @@ import trio
 import trio.testing
 
 from fs.storage.base import OWNER_KEY
+from fs.storage.boards import NotPrivate, board_in_store
 from fs.storage.directory.store import DirectoryStore
-from fs.storage.ownership import Owner, Ownership, release_ended
+from fs.storage.owner import Owner, release_ended
+from fs.storage.ownership import Ownership
 from mount.config.settings import ConfigError, check_node
 from mount.run.claiming.claim import release
 from mount.run.command import run
 from mount.run.meeting import meeting
-from mount.run.meeting.boards import NotPrivate, board_in_store
 from mount.run.meeting.meeting import Stage
 from mount.run.scheduler.step import JobStep, find_step
 from mount.system.run_dir import RunDir

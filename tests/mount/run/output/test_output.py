@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from fs.storage.boards import board_in_store
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.request_metrics import MeteredStore
-from mount.run.meeting.boards import board_in_store
 from mount.run.output.kept_log import MAX_BYTES, MAX_LOGS, KeptLog
 from mount.run.output.problems import REPEAT_S, ProblemNews, problems_in
 from tests.mount.run.test_cluster import with_etcd

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-import itertools
 import random
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from fs.safety_times import EXPIRED_S, OVERDUE_S
 from fs.storage import ownership
 from fs.storage.base import StoreRefused
+from fs.storage.boards import board_in_store
+from fs.storage.owner import Owner, read_owner, release_ended
 from mount.config.settings import check_node
 from mount.daemon.bootstrap import certificates, own_address
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.raft_log import WAL, RaftLog
 from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir
 from mount.daemon.bootstrap.tokens import JoinToken
-from mount.run.claiming.claim import ClaimEvidence, has_ended
+from mount.run.claiming import claim as claims
 from mount.run.restart.offers import Ram, RamOffer, plan_start
+from mount.run.scheduler.step import find_step
+from mount.system.run_dir import RunDir
+from replicator import probes
 from replicator.etcd import Etcd, Txn
 from replicator.transport.tls import CA, CERTIFICATE, KEY
 from tests.support.nodes.memory_store import MemoryStore
@@ -47,27 +53,44 @@ def test_all_nodes_plan_the_same_start_with_distinct_names():
         assert plan.survivors == (arenas if any(by_name[plan.founder].position) else set())
 
 
-def test_claim_ends_early_only_on_proof():
-    for ended, silent, flag in itertools.product(range(4), range(4), (False, True)):
-        assert not has_ended(ClaimEvidence(ended, 1, silent, is_overdue=True, is_own_job=flag))
-        assert not has_ended(ClaimEvidence(0, 0, silent, is_overdue=flag, is_own_job=not flag))
-    assert has_ended(ClaimEvidence(ended=1, answering=0, silent=1))
-    assert not has_ended(ClaimEvidence(ended=1, answering=0, silent=2, is_own_job=True))
-    assert has_ended(ClaimEvidence(ended=1, answering=0, silent=2, is_overdue=True))
-    assert has_ended(
-        ClaimEvidence(ended=0, answering=0, silent=1, is_overdue=True, is_own_job=True)
-    )
+@pytest.mark.parametrize(
+    ("ports", "job", "limit_s"),
+    [
+        ("REFUSED SILENT", "7", 0),
+        ("REFUSED SILENT SILENT", "7", OVERDUE_S),
+        ("SILENT", "7", OVERDUE_S),
+        ("REFUSED REFUSED ANSWERED", "7", EXPIRED_S),
+        ("REFUSED", "8", EXPIRED_S),  # in another network, that is another machine
+    ],
+)
+def test_claim_ends_early_only_on_proof(tmp_path, monkeypatch, ports, job, limit_s):
+    store, pauses_s = MemoryStore(), []
+    monkeypatch.setattr(probes, "knock", lambda address, _: probes.Knock[address])
+    monkeypatch.setattr(claims, "pause_start", pauses_s.append)
+    monkeypatch.setattr(claims, "time", SimpleNamespace(monotonic=lambda: sum(pauses_s)))
+    monkeypatch.setattr(Owner, "age_s", lambda _: sum(pauses_s))
+
+    def claim_of(job):
+        environ = {"SLURM_JOB_ID": job, "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_NODES": "1"}
+        step, run = find_step(environ, "a"), RunDir("job", tmp_path)
+        return claims.JobClaim(step, run, store, board_in_store(store, ""))
+
+    ownership.Ownership(store, Owner("old", "old")).claim()
+    addresses = dict(zip("abc", ports.split(), strict=False))
+    claim_of("7").record("old", dict.fromkeys(addresses, "far-away"), addresses)
+    assert claim_of(job).await_predecessor([], "", {}).id == "old"
+    assert (sum(pauses_s), "old" in read_owner(store).sharers) == (limit_s, limit_s > 0)
 
 
 def test_replaced_job_stops_before_its_next_renewal(monkeypatch):
     monkeypatch.setattr(ownership, "FENCE_S", -1)
     store = MemoryStore()
-    claim = ownership.Ownership(store, ownership.Owner("old", "old"), is_job=True)
+    claim = ownership.Ownership(store, Owner("old", "old"), is_job=True)
     claim.claim()
     owned = ownership.OwnedStore(store, claim)
-    assert not ownership.release_ended(store, "another", "new")
+    assert not release_ended(store, "another", "new")
     owned.put("latest", b"1", {})
-    assert ownership.release_ended(store, "old", "new")
+    assert release_ended(store, "old", "new")
     with pytest.raises(StoreRefused, match="taken over"):
         owned.put("latest", b"2", {})
 

@@ -11,7 +11,7 @@ import subprocess
 
 import pytest
 
-from mount.run.claiming.claim import OVERDUE_S
+from fs.safety_times import OVERDUE_S
 from tests.mount.run.lib import JobSite, Task
 from tests.mount.run.test_alone import HOURLY
 from tests.s3.bucket import PREFIX, Bucket

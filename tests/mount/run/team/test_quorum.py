@@ -13,11 +13,12 @@ from types import SimpleNamespace
 import greenlet
 import pytest
 
+from fs.safety_times import VANISHED_S
 from mount.config.settings import Settings
 from mount.run.meeting.meeting import Meeting, Stage
 from mount.run.scheduler.step import JobStep
 from mount.run.team.quorum import DROPPED, TieBreak
-from mount.run.team.roll_call import VANISHED_S, BoardRollCall, runs_elastic_launcher
+from mount.run.team.roll_call import BoardRollCall, runs_elastic_launcher
 from mount.run.team.team import OUTAGE_LEASES
 from tests.cluster.network import net as networks
 from tests.mount.run import lib

@@ -1,14 +1,14 @@
-"""Boards: places in which the nodes of a job leave small notes for each other.
+"""Boards: places in which processes on different machines leave small notes for each other.
 
-    STORE/.ckptfs-tier/jobs-UID/      in a directory store
-    STORE/.ckptfs-tier/jobs/          in S3
-    ~/.local/state/ckptfs/jobs/KEY/   for nodes without a common store
+    STORE/.ckptfs-tier/               for other jobs and the login node, also those of other users
+    STORE/.ckptfs-tier/jobs-UID/      private, for the nodes of a job; in S3: jobs/
+    ~/.local/state/ckptfs/jobs/KEY/   the same for nodes without a common store
 
 Invariants:
-- A note appears as a whole.
-- A directory is used only if no other user can enter it. Each call checks that on an open descriptor, and follows no
-  link, because other users may write in a store.
-- One that its owner has opened is closed again. A note that another user could have written is never read.
+- A note appears as a whole. In a directory, its modification time can serve as a sign of life.
+- No note is opened through a link, because other users may write in a store.
+- A private board is used only if no other user can enter it. Each call checks that on an open descriptor. One that its
+  owner has opened is closed again. A note there that another user could have written is never read.
 """
 
 from __future__ import annotations
@@ -21,13 +21,17 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
+
+import msgspec
 
 from fs.errors import CkptfsError
 from fs.storage.base import HIDDEN, PROBES, ObjectStore, StoreRefused
+from fs.storage.owner import UNDECODABLE
 
 NOTE_BYTES = 16 << 20
 ERRORS = (OSError, CkptfsError)
+T = TypeVar("T")
 _DIRECTORY = os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -63,7 +67,7 @@ def board_in_store(store: ObjectStore, directory: str, name: str = "jobs") -> Bo
     if not directory:
         return BucketBoard(store, name)
     path = Path(directory, HIDDEN, f"{name}-{os.getuid()}")
-    return DirectoryBoard(path, partial(make_hidden, store))
+    return PrivateBoard(path, partial(make_hidden, store))
 
 
 def make_hidden(store: ObjectStore) -> None:
@@ -81,33 +85,105 @@ def board_in_home(key: str) -> Board:
             raise CkptfsError("this user has no home directory; set HOME, or pass --durable")
         jobs.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    return DirectoryBoard(jobs / key, make_jobs)
+    return PrivateBoard(jobs / key, make_jobs)
 
 
 class DirectoryBoard:
-    """Notes as files in *path*, which is created when it is needed."""
+    """Notes as files in the existing directory *path*. Its methods raise OSError, except `peek` and `age_s`."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.place = path, str(path)
+
+    @contextlib.contextmanager
+    def _opened(self, *, create: bool = False) -> Iterator[int]:
+        fd = os.open(self.path, os.O_PATH | _DIRECTORY)
+        try:
+            yield fd
+        finally:
+            os.close(fd)
+
+    def _draft_of(self, name: str, data: bytes) -> str:
+        return f".{name}-{secrets.token_hex(8)}"  # no other user can have prepared this name
+
+    def names(self, *, with_drafts: bool = False) -> set[str]:
+        with self._opened(create=True) as fd:
+            names = os.listdir(f"/proc/self/fd/{fd}")
+        return {name for name in names if with_drafts or not name.startswith(".")}
+
+    def look(self, name: str) -> tuple[bytes, os.stat_result]:
+        # unlike stat(2), open(2) bypasses the attribute cache of NFS
+        with self._opened() as fd, open(name, "rb", opener=partial(_open_at, fd)) as file:
+            status = os.fstat(file.fileno())
+            return file.read(NOTE_BYTES) or b"", status
+
+    def peek(self, name: str, kind: type[T]) -> tuple[T | None, int]:
+        """Returns a note in JSON and its time in ns; (None, 0) if it is missing, (None, -1) if private or damaged."""
+        try:
+            data, status = self.look(name)
+            return msgspec.json.decode(data, type=kind), status.st_mtime_ns
+        except FileNotFoundError:
+            return None, 0
+        except (OSError, *UNDECODABLE):
+            return None, -1
+
+    def age_s(self, name: str) -> float:
+        """Returns 0 if it is unknown."""
+        with contextlib.suppress(OSError):
+            return time.time() - (self.path / name).lstat().st_mtime
+        return 0.0
+
+    @contextlib.contextmanager
+    def writing(self, name: str, data: bytes, mode: int = 0o600) -> Iterator[int]:
+        """Yields the descriptor of a written note, which appears afterwards."""
+        draft = self._draft_of(name, data)
+        with self._opened(create=True) as fd:
+            try:
+                with open(draft, "wb", opener=partial(_open_at, fd, mode=mode)) as file:
+                    with open(os.dup(file.fileno()), "wb") as duplicate:
+                        duplicate.write(data)  # NFS sends it at a close, and sets the time then
+                    yield file.fileno()
+                if draft != name:
+                    os.replace(draft, name, src_dir_fd=fd, dst_dir_fd=fd)
+            except OSError:
+                if draft != name:
+                    with contextlib.suppress(OSError):
+                        os.unlink(draft, dir_fd=fd)
+                raise
+
+    def write(self, name: str, text: str = "", *, is_public: bool = False) -> None:
+        """*is_public*: all users can read it, whatever the umask is."""
+        with self.writing(name, text.encode()) as fd, contextlib.suppress(PermissionError):
+            if is_public:
+                os.fchmod(fd, 0o644)
+
+    def remove(self, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError), self._opened() as fd:
+            os.unlink(name, dir_fd=fd)
+
+
+class PrivateBoard(DirectoryBoard):
+    """One that only this user can enter. It is created when it is needed."""
 
     is_private = True
 
     def __init__(self, path: Path, make_parent: Callable[[], None]) -> None:
-        self.place = str(path)
-        self._path = path
+        super().__init__(path)
         self._make_parent = make_parent
         self._uid = os.getuid()
 
     @contextlib.contextmanager
     def _opened(self, *, create: bool = False) -> Iterator[int]:
-        if create and not os.path.lexists(self._path.parent):
+        if create and not os.path.lexists(self.path.parent):
             self._make_parent()
         with contextlib.ExitStack() as stack:
             try:
                 stack.callback(
-                    os.close, parent := os.open(self._path.parent, os.O_PATH | _DIRECTORY)
+                    os.close, parent := os.open(self.path.parent, os.O_PATH | _DIRECTORY)
                 )
                 if create:
                     with contextlib.suppress(FileExistsError):
-                        os.mkdir(self._path.name, 0o700, dir_fd=parent)
-                stack.callback(os.close, fd := os.open(self._path.name, _DIRECTORY, dir_fd=parent))
+                        os.mkdir(self.path.name, 0o700, dir_fd=parent)
+                stack.callback(os.close, fd := os.open(self.path.name, _DIRECTORY, dir_fd=parent))
             except NotADirectoryError:
                 raise NotPrivate(self.place) from None
             except PermissionError:
@@ -141,46 +217,22 @@ class DirectoryBoard:
                     return True
         return False
 
-    def names(self) -> set[str]:
-        with self._opened(create=True) as fd:
-            return {name for name in os.listdir(fd) if not name.startswith(".")}
+    def _draft_of(self, name: str, data: bytes) -> str:
+        return f".{name}" if data else name  # most notes are only a name
 
     def read(self, name: str) -> str:
-        with self._opened() as fd, open(name, "rb", opener=partial(_open_at, fd)) as file:
-            status = os.fstat(file.fileno())
-            if status.st_uid != self._uid or status.st_mode & 0o022:
-                raise NotPrivate(self.place)
-            return file.read(NOTE_BYTES).decode(errors="replace")
-
-    def age_s(self, name: str) -> float:
-        """Returns 0 if it is unknown."""
-        with contextlib.suppress(OSError):
-            return time.time() - (self._path / name).lstat().st_mtime
-        return 0.0
-
-    def write(self, name: str, text: str = "") -> None:
-        with self._opened(create=True) as fd:
-            try:
-                with open(f".{name}" if text else name, "wb", opener=partial(_open_at, fd)) as file:
-                    file.write(text.encode())
-                if text:
-                    os.replace(f".{name}", name, src_dir_fd=fd, dst_dir_fd=fd)
-            except OSError:
-                with contextlib.suppress(OSError):
-                    os.unlink(f".{name}", dir_fd=fd)
-                raise
-
-    def remove(self, name: str) -> None:
-        with contextlib.suppress(FileNotFoundError), self._opened() as fd:
-            os.unlink(name, dir_fd=fd)
+        data, status = self.look(name)
+        if status.st_uid != self._uid or status.st_mode & 0o022:
+            raise NotPrivate(self.place)
+        return data.decode(errors="replace")
 
     def close(self) -> None:
         with contextlib.suppress(*ERRORS), self._opened():
-            self._path.rmdir()
+            self.path.rmdir()
 
 
-def _open_at(directory_fd: int, name: str, flags: int) -> int:
-    return os.open(name, flags | os.O_NOFOLLOW, 0o600, dir_fd=directory_fd)
+def _open_at(directory_fd: int, name: str, flags: int, mode: int = 0o600) -> int:
+    return os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, mode, dir_fd=directory_fd)
 
 
 class BucketBoard:

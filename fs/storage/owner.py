@@ -1,0 +1,141 @@
+"""The record that names the owner of a store. Quick to import; fs.storage.ownership has the rules of a claim."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+
+import msgspec
+
+from fs.errors import CodedError
+from fs.safety_times import EXPIRED_S
+from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
+from fs.storage.liveness import LifeEvidence, judge_life
+from fs.storage.process import Process
+
+STORE_FORMAT = 1  # of object metadata and of the hidden objects
+MAX_SHARERS = 16
+UNDECODABLE = msgspec.DecodeError, RecursionError, UnicodeError
+
+
+class Owned(CodedError):
+    """Another mount owns the store."""
+
+
+def _booted_ns() -> int:
+    """Returns when this machine was started, in ns since the epoch."""
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
+class Owner(msgspec.Struct, frozen=True):
+    """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster.
+
+    *sharers*: the IDs of the jobs that may write without the claim, the oldest first, and since when (ns).
+    """
+
+    id: str
+    name: str
+    process: Process | None = None
+    renewed_ns: int = 0
+    released: bool = False
+    format: int = STORE_FORMAT
+    sharers: dict[str, int] = {}
+
+    @classmethod
+    def of_mount(cls, arena_id: str, run_dir: str, supervisor_pid: int) -> Owner:
+        """Describes the mount with the run directory *run_dir*."""
+        name = f"mount {run_dir} on {socket.gethostname()}"
+        return cls(arena_id, name, Process.of(supervisor_pid))
+
+    def may_be_replaced_by(self, other: Owner) -> bool:
+        """Returns whether *other* may take the store."""
+        return self.id == other.id or judge_life(self.evidence_for(other)).is_over
+
+    def evidence_for(self, other: Owner) -> LifeEvidence:
+        """Returns what *other* learns from this record, and from the processes of its own machine."""
+        if self.released or self.process is None or other.process is None:
+            return LifeEvidence(self.age_s(), has_left=self.released)
+        if self.process.is_visible_from(other.process):
+            is_running = self.process.is_running()
+            return LifeEvidence(self.age_s(), has_left=not is_running, exists=is_running)
+        # The container or the machine was restarted, unless two machines have the same host name.
+        is_same_boot = self.process.boot_id == other.process.boot_id
+        has_left = self.name == other.name and (is_same_boot or self.renewed_ns < _booted_ns())
+        return LifeEvidence(self.age_s(), has_left=has_left)
+
+    def with_sharer(self, owner_id: str) -> Owner:
+        sharers = self.sharers | {owner_id: time.time_ns()}
+        return msgspec.structs.replace(self, sharers=dict(list(sharers.items())[-MAX_SHARERS:]))
+
+    def without_sharer(self, owner_id: str) -> Owner:
+        sharers = {one: since_ns for one, since_ns in self.sharers.items() if one != owner_id}
+        return msgspec.structs.replace(self, sharers=sharers)
+
+    def age_s(self) -> float:
+        return max(0, time.time_ns() - self.renewed_ns) / 1e9
+
+    def refusal(self, store: ObjectStore) -> str:
+        """Returns the message for another mount that wants the store."""
+        return (
+            f"{store.describe()} belongs to {self.name}, which renewed its claim {self.age_s():.0f} s ago: unmount "
+            f"that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
+            "to read beside it, mount with --read-only"
+        )
+
+
+class _StoreFormat(msgspec.Struct):
+    format: int = 1
+
+
+def require_known_format(store: ObjectStore, owner_record: bytes) -> None:
+    """Raises Owned if a newer version of ckptfs has changed the format of the store."""
+    with contextlib.suppress(*UNDECODABLE):
+        number = msgspec.json.decode(owner_record, type=_StoreFormat).format
+        if number > STORE_FORMAT:
+            raise Owned(
+                f"{store.describe()}: has format {number}, which this version of ckptfs cannot read: "
+                "install the newer version that wrote it; nothing was changed"
+            )
+
+
+def decode_owner(data: bytes) -> Owner | None:
+    try:
+        return msgspec.json.decode(data, type=Owner)
+    except UNDECODABLE:
+        return None
+
+
+def read_owner(store: ObjectStore) -> Owner:
+    """Raises StoreError, or one of UNDECODABLE."""
+    return msgspec.json.decode(store.read(OWNER_KEY, OWNER_BYTES)[0], type=Owner)
+
+
+def last_owner(store: ObjectStore) -> str:
+    """Returns the ID of the last owner of a store; "" if it has no valid record. Raises StoreError."""
+    with contextlib.suppress(ObjectMissing, *UNDECODABLE):
+        return read_owner(store).id
+    return ""
+
+
+def release_ended(
+    store: ObjectStore, owner_id: str, new_id: str = "", *, may_return: bool = False
+) -> bool:
+    """Releases the claim of an owner whose mounts have all ended. Returns False if the store has another one.
+
+    *new_id*: takes its place as the last owner. *may_return*: there is no proof of its end.
+    Raises StoreError, Owned.
+    """
+    data, info = store.read(OWNER_KEY, OWNER_BYTES)
+    require_known_format(store, data)
+    owner = decode_owner(data)
+    if owner is None or owner.id != owner_id:
+        return False
+    record = msgspec.structs.replace(owner, id=new_id or owner_id, released=True)
+    if not may_return:
+        record = record.without_sharer(owner_id)
+    elif not owner.released:
+        record = record.with_sharer(owner_id)
+    if record != owner:
+        store.put(OWNER_KEY, msgspec.json.encode(record), {}, info.etag)
+    return True
