@@ -52,8 +52,8 @@ class CrewPlace(NamedTuple):
 def find_place(environ: Mapping[str, str]) -> CrewPlace:
     """Reads the launcher's variables as `ckptfs run` does. Raises ConfigError."""
     step, tasks = find_step(environ, "node"), find_tasks(environ)
-    key = f"{os.getuid():x}{step.key if step else ''}"
-    if step is None or step.nodes == 1 or step.elastic_nodes:  # elastic nodes have no ranks
+    key = f"{os.getuid():x}{step.key}"
+    if step.nodes == 1 or step.elastic_nodes:  # elastic nodes have no ranks
         return CrewPlace(key, tasks.rank % tasks.size, 1 / tasks.size, tasks.size, True)
     rank = tasks.rank if step.step or tasks.size > 1 else step.rank
     return CrewPlace(key, rank, step.share / tasks.size / step.nodes, tasks.size, False)

@@ -119,7 +119,7 @@ class JobClaim:
 
     def __init__(
         self,
-        step: JobStep | None,
+        step: JobStep,
         run: RunDir,
         store: ObjectStore,
         board: Board,
@@ -128,7 +128,7 @@ class JobClaim:
     ) -> None:
         self._covers = covers
         self.store = store
-        self._job, self._restarts = (step.job, step.restarts) if step and step.step else ("", 0)
+        self._job, self._restarts = (step.job, step.restarts) if step.step else ("", 0)
         self._run = run
         self._board = board
         self._silence = Silence()

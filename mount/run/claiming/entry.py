@@ -134,7 +134,7 @@ class JobEntry:
         run: RunDir,
         claim: JobClaim,
         presence: StartPresence,
-        step: JobStep | None,
+        step: JobStep,
     ) -> None:
         self._directory = directory
         self._run = run
@@ -148,29 +148,25 @@ class JobEntry:
         self._catch_up_until_s = 0.0
 
     def take_turn(
-        self, meeting: Meeting | None, *, why_bare: str, takes_over: bool
-    ) -> tuple[Action, Meeting | None]:
+        self, meeting: Meeting, *, why_bare: str, takes_over: bool
+    ) -> tuple[Action, Meeting]:
         """Returns the action of all nodes, and the meeting of their cluster. Raises CkptfsError, OSError.
 
-        *why_bare*: why it would not mount even in a free directory, or "".
+        *why_bare*: why it would not mount even in a free directory, or "". After BARE, the meeting is closed.
         """
-        if meeting is not None and meeting.is_late:
+        if meeting.is_late:
             return Action.JOIN, meeting
         with contextlib.ExitStack() as leaving:
-            if meeting is not None:
-                leaving.callback(meeting.close, set())
+            leaving.callback(meeting.close, set())
             offers = self._exchange_places(meeting)
-            if meeting is None or meeting.is_first:
-                session = meeting.session if meeting and meeting.step.job_nodes else ""
+            if meeting.is_first:
+                session = meeting.session if meeting.step.job_nodes else ""
                 self._me = replace(self._me, places=frozenset(offers), session=session)
                 free = {place for place in offers if offers[place]}
                 turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting, free, why_bare)
                 action, session = turn.action, turn.cause.session if turn.cause else ""
                 self._announce(turn, why_bare)
-                if meeting is not None:
-                    meeting.post("turn", f"{action.value}={session}")
-            if meeting is None:
-                return action, None
+                meeting.post("turn", f"{action.value}={session}")
             whom = f"node {meeting.first}, which looks for other jobs in {self._directory}"
             _await(meeting, whom, lambda: bool(meeting.posted("turn")))
             word, _, session = min(meeting.posted("turn")).partition("=")
@@ -178,13 +174,11 @@ class JobEntry:
             if action in (Action.MOUNT, Action.CONTEND):
                 leaving.pop_all()
                 return action, meeting
-            return action, meeting.joined(session) if action is Action.JOIN else None
+            return action, meeting.joined(session) if action is Action.JOIN else meeting
 
-    def _exchange_places(self, meeting: Meeting | None) -> dict[str, bool]:
+    def _exchange_places(self, meeting: Meeting) -> dict[str, bool]:
         """Returns whether the place of each node is free. Only the first node learns those of the others."""
         is_free, place = places.is_free(self._run), place_of(self._run)
-        if meeting is None:
-            return {place: is_free}
         meeting.post("place", f"{meeting.node}={place}={is_free:d}")
         if meeting.is_first:
             _await(
@@ -192,10 +186,10 @@ class JobEntry:
                 "the other nodes",
                 lambda: len(meeting.posted("place")) >= len(meeting.nodes),
             )
-        offers = (words.split("=") for words in meeting.posted("place"))
+        offers = (words.rsplit("=", 2) for words in meeting.posted("place"))
         return {place: free == "1" for _, place, free in offers}
 
-    def _decide(self, meeting: Meeting | None, free: set[str], why_bare: str) -> Turn:
+    def _decide(self, meeting: Meeting, free: set[str], why_bare: str) -> Turn:
         with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
             if not self._board.path.exists():
                 make_hidden(self._claim.store)
@@ -224,9 +218,9 @@ class JobEntry:
                 continue
             if cause is None or action in (Action.BARE, Action.CONTEND):
                 return turn
-            if action is Action.JOIN and meeting and meeting.ask_to_join(cause.session):
+            if action is Action.JOIN and meeting.ask_to_join(cause.session):
                 return turn
-            if action is Action.JOIN and meeting is not None:
+            if action is Action.JOIN:
                 meeting.pause(notice, self._awaited(cause), 0)  # the board may refuse the request
             notice.update(self._awaited(cause))
             pause_start(min(pause_s, POLL_S) * random.uniform(0.5, 1))

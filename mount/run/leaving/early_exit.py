@@ -38,7 +38,7 @@ class EarlyExit:
     def __init__(
         self,
         mount: JobMount,
-        team: Team | None,
+        team: Team,
         *,
         stays: bool = False,
         writers_s: float = drain.WRITERS_S,
@@ -50,7 +50,7 @@ class EarlyExit:
         self._upload = LastUpload(time.time_ns())
         self._wait = UploadWait(mount.run, mount.patience.umount_drain_s, team)
         self._began_s = self._looked_s = self._unsafe_s = time.monotonic()
-        self._left_before = team.meeting.at(Stage.LEFT) if team else set()
+        self._left_before = team.meeting.at(Stage.LEFT)
         self._is_stored = not mount.uploads
         self._written = 0
         self.problem = ""
@@ -70,7 +70,7 @@ class EarlyExit:
         if waited_s < TOGETHER_S or now_s - self._looked_s < LOOK_S:
             return False
         self._looked_s = now_s
-        signalled = self._team.meeting.at(Stage.SIGNALLED) if self._team else set()
+        signalled = self._team.meeting.at(Stage.SIGNALLED)
         may_save = waited_s < SIGNAL_S or may_save_here or running & signalled
         # a command may also hang after its signal, until this exit makes the launcher end it
         has_time = wait.standstill.working_s < self._mount.settings.umount_drain_s
@@ -81,7 +81,7 @@ class EarlyExit:
             with contextlib.suppress(CkptfsError):
                 self._wait.ask(JobEndRequest("hurry"))
             return False
-        if self._team and self._team.has_lost_etcd:
+        if self._team.has_lost_etcd:
             self.problem = NO_QUORUM
             return True
         limit_s = drain.REPLICAS_S if is_restarting else math.inf
@@ -104,7 +104,7 @@ class EarlyExit:
         return is_over
 
     def _is_first(self) -> bool:
-        if self._team is None or self._stays:
+        if self._stays:
             return True
         meeting = self._team.meeting
         failed = meeting.at(Stage.FAILED) - self._left_before - self._team.gone
@@ -126,7 +126,7 @@ class EarlyExit:
             written, self._written = self._written, uploads["written_bytes"] + uploads["sent_bytes"]
             is_paused = awaits_store(uploads) and written == self._written
             is_paused |= time.monotonic() - self._looked_s > SIGNAL_S  # the answers were late
-            if is_paused or (self._team and self._team.paused) or not uploads.get("is_known", True):
+            if is_paused or self._team.paused or not uploads.get("is_known", True):
                 self._upload.note_pause(time.monotonic())
             self._is_stored = uploads.get("is_known", True) and self._upload.is_done(
                 self.left, facts.kept, running, time.monotonic()

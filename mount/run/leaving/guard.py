@@ -17,7 +17,7 @@ from mount.protocol.requests import (
 )
 from mount.run.node.unmounting import EXIT_S, erase_if_uploaded, unmount
 from mount.run.uploading.drain import POLL_S
-from mount.run.uploading.upload_wait import UploadWait
+from mount.run.uploading.upload_wait import NoOtherNodes, UploadWait
 from mount.system.run_dir import RunDir
 
 
@@ -45,7 +45,7 @@ def main() -> int:
         settings = active.read(run).settings
         if run.is_live() and (settings.durable or settings.cluster):
             patience = patience_of(settings, active.given_keys(run), is_job=True)
-            _drain_orphan(run, UploadWait(run, patience.umount_drain_s))
+            _drain_orphan(run, UploadWait(run, patience.umount_drain_s, NoOtherNodes()))
         unmount(run)
         erase_if_uploaded(run)
     except CkptfsError:

@@ -47,7 +47,7 @@ class MountFailed(JobError):
 class JobMount:
     """The mount *run* at *path*. *options*: of `ckptfs mount`. *claim*: if it uploads.
 
-    `is_warm`: it continues with the files of an earlier start.
+    `is_warm`: it continues with the files of an earlier start. `store`: None unless it uploads.
     """
 
     def __init__(
@@ -69,6 +69,7 @@ class JobMount:
         self.patience = patience_of(loaded.settings, loaded.origins, is_job=True)
         self.uploads = bool(self.settings.durable) and not self.settings.read_only
         self.claim = claim
+        self.store = claim.store if claim else None
         self.takes_over = "--take-over" in options
         self.is_warm = False
         self._is_cluster = False

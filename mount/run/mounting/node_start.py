@@ -28,6 +28,7 @@ from mount.run.node.processes import JobError, pause_start
 from mount.run.node.start_waits import NOTICE_S, WaitNotice, patiently
 from mount.run.restart.offers import Ram, RamOffer, StartPlan
 from mount.run.uploading import drain
+from mount.run.uploading.upload_wait import NoOtherNodes
 
 if TYPE_CHECKING:
     from mount.run.restart.revival import Revival
@@ -232,7 +233,8 @@ class NodeStart:
         try:
             with _or_cold("the upload of the last start's files"):
                 mount.mount_lone("--listen", "", "--replicas", "1")
-                if left := drain.upload_rest(mount.run, mount.patience.umount_drain_s):
+                timeout_s = mount.patience.umount_drain_s
+                if left := drain.upload_rest(mount.run, timeout_s, NoOtherNodes()):
                     raise CkptfsError(f"{count_text(len(left), 'change', 'is')} left")
         except NotWarm as error:
             return str(error)

@@ -30,13 +30,13 @@ EARLIER_STATE = "earlier-state"  # in a run directory; see mount.run.restart.sur
 ASIDE = ".aside-"  # in the name of a run directory that no start will use
 
 
-def job_name(settings: Settings, step: JobStep | None) -> str:
+def job_name(settings: Settings, step: JobStep) -> str:
     """Returns the name of the mount."""
     if settings.name:
         return settings.name
     if settings.durable and not settings.read_only:
         return store_name(settings)
-    return f"job-{step.job}-{step.step}" if step is not None and step.step else f"job-{os.getpid()}"
+    return f"job-{step.job}-{step.step}" if step.step else f"job-{os.getpid()}"
 
 
 def store_name(settings: Settings) -> str:

@@ -71,13 +71,13 @@ def in_shared_directory(step: JobStep, environ: Mapping[str, str]) -> JobStep:
     return step._replace(shares_store=True, job_nodes=nodes if has_room else 0)
 
 
-def job_of(environ: Mapping[str, str], step: JobStep | None) -> str:
+def job_of(environ: Mapping[str, str], step: JobStep) -> str:
     """Returns a name that all steps of a job share, and no task of the same array; "" if there is none."""
     # each component of a heterogeneous job has an ID of its own
     if number := environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID"):
         name = f"{environ.get('SLURM_CLUSTER_NAME') or 'slurm'}-{number}"
     else:
-        name = environ.get("PBS_JOBID") or (step.job if step else "")
+        name = environ.get("PBS_JOBID") or step.job
     return re.sub(r"[^!-~]", "_", name)
 
 
@@ -93,11 +93,11 @@ def time_limit_s(environ: Mapping[str, str]) -> float:
     return float(end) if end.isdecimal() else math.inf
 
 
-def why_ranks_miss_mount(step: JobStep | None, command: Sequence[str]) -> str:
+def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
     """Returns why a command may start ranks that are not its children, and the remedy; or ""."""
     if (launcher := os.path.basename(command[0])) in REMOTE_LAUNCHERS:
         return f"the ranks of {launcher} would not see a mount; put `ckptfs run` after {launcher}"
-    if step is not None and step.idle_nodes:
+    if step.idle_nodes:
         return (
             "ranks on the job's other nodes would not see a mount; put `ckptfs run` after srun or mpirun, or pass "
             "--nodes 1 if only this node uses the directory"

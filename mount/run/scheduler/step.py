@@ -101,17 +101,22 @@ class JobStep(NamedTuple):
         return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
+def lone_step(host: str) -> JobStep:
+    """Returns the step of a process without a launcher."""
+    return JobStep("", "", 0, 1, 0, host)
+
+
 def find_step(
     environ: Mapping[str, str], host: str, nodes: int | None = None, rank: int | None = None
-) -> JobStep | None:
-    """Returns None without a launcher. *nodes* and *rank*: the flags, which override variables. Raises ConfigError."""
+) -> JobStep:
+    """Returns this node's step. *nodes* and *rank*: the flags, which override variables. Raises ConfigError."""
     if nodes is None and rank is None:
         return _of_variables(environ, host)
     if nodes == 1 and rank is None:
         rank = 0
     if nodes is None or rank is None:
         step = _of_variables(environ, host)
-        if step is None or step.nodes == 1:
+        if step.nodes == 1:
             raise ConfigError(
                 "no launcher has set its variables; pass both --nodes and --node-rank"
             )
@@ -156,7 +161,7 @@ def _tasks_of_slurm(environ: Mapping[str, str], step: JobStep) -> int:
     return -(-int(total) // step.nodes)
 
 
-def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
+def _of_variables(environ: Mapping[str, str], host: str) -> JobStep:
     # mpirun starts its helpers with srun, so its ranks inherit the variables of a step that is not theirs
     slurm = None if environ.get(_OPEN_MPI.rank) else _of_slurm(environ, host)
     if slurm is not None and slurm.nodes > 1:
@@ -185,7 +190,7 @@ def _of_variables(environ: Mapping[str, str], host: str) -> JobStep | None:
             may_be_alone=True,
             rendezvous=_rendezvous(environ),
         )
-    return slurm
+    return slurm or lone_step(host)
 
 
 def _of_elastic(environ: Mapping[str, str], host: str) -> JobStep | None:

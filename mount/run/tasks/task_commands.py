@@ -15,9 +15,10 @@ import time
 from fs.fuse import tether
 from mount.cli.unsaved import unsaved_line
 from mount.console.output import say_error, say_some, say_warnings
+from mount.run.leaving.departure import EndOptions
 from mount.run.leaving.early_exit import LOOK_S, EarlyExit
-from mount.run.leaving.job_end import NOTICE_S, TASK_LEFT, EndOptions, upload_command
-from mount.run.meeting.meeting import GATHER_S, Stage
+from mount.run.leaving.restart_follows import NOTICE_S, TASK_LEFT
+from mount.run.meeting.meeting import Stage
 from mount.run.mounting.job_mount import JobMount
 from mount.run.node import processes
 from mount.run.node.namespace_view import JobView
@@ -38,17 +39,14 @@ END_TOGETHER = (
 
 
 class TaskCommands:
-    """Has the methods of processes.UserCommand, for all commands together. Raises CkptfsError, OSError.
-
-    `left_s`: when a task has exited, so that the launcher ends the step and starts another.
-    """
+    """Has the methods of processes.UserCommand, for all commands together. Raises CkptfsError, OSError."""
 
     def __init__(
         self,
         group: TaskGroup,
         mount: JobMount,
         view: JobView,
-        team: Team | None,
+        team: Team,
         options: EndOptions,
     ) -> None:
         processes.stop_fork_server()
@@ -63,31 +61,29 @@ class TaskCommands:
         # one for all: the worker takes its release for the end of the job
         if (tether_fd := self._open.enter_context(tether.opened(mount.path))) is not None:
             self._fds["tether"] = tether_fd
-        self._may_warn = mount.uploads and (team is None or team.meeting.is_first)
+        self._may_warn = mount.uploads and team.meeting.is_first
         self._is_stopping = False
         self._tell_at_s: float | None = None
         self._early: EarlyExit | None = None
         self._failed: list[NodeTask] = []
-        self.signalled_s = self.left_s = -math.inf
+        self.signalled_s = -math.inf
 
     def wait(self, timeout_s: float) -> int | None:
         """Returns the status of the first failure, or 0, once all commands have ended. None: one still runs."""
         group, team = self._group, self._team
         self._start_new()
-        if group.status and team is not None:
+        if group.status:
             team.give_up_silent()
         if group.status and self._options.kill_on_bad_exit and not self._is_stopping:
             if self._running() and math.isinf(self.signalled_s):
                 say_error("the command of a task has failed; stopping the others")
             self.terminate()
-            if team is not None:
-                team.fail()
-        elif team is not None and team.is_dropped:
+            team.fail()
+        elif team.is_dropped:
             self.terminate()
         elif self._is_stopping:
             group.terminate()  # a task may have come late
-        # a late task could not form the cluster again
-        has_ended = group.close_if_ended(GATHER_S if team and not group.status else ARRIVAL_S)
+        has_ended = group.close_if_ended(max(ARRIVAL_S, 0 if group.status else team.late_task_s))
         if processes.take_signal():
             self.signalled_s = time.monotonic()
         if has_ended:
@@ -135,12 +131,11 @@ class TaskCommands:
             return
         if self._early is None or failed != self._failed:  # the last to fail may have saved again
             self._early, self._failed = EarlyExit(mount, team, stays=True), failed
-        if team is not None:
-            team.meeting.refresh()
+        team.meeting.refresh()
         early, has_signal = self._early, time.monotonic() - self.signalled_s < NOTICE_S
         is_restarting = options.restart_follows and mount.uploads and not has_signal
         is_due = early.is_due(
-            team.behind(Stage.ENDED) if team else set(),
+            team.behind(Stage.ENDED),
             is_restarting=is_restarting,
             is_signalled=has_signal or self._is_stopping,
             may_save_here=self._is_stopping or any(task.is_signalled for task in self._running()),
@@ -148,17 +143,15 @@ class TaskCommands:
         if not is_due:
             return
         if early.problem:
-            fate = f"the files stay in RAM; if the job ends now, run: {upload_command(mount, team)}"
+            fate = f"the files stay in RAM; if the job ends now, run: {team.upload_command()}"
             say_error(f"{mount.settings.durable or mount.path}: {early.problem}; {fate}")
             say_some([unsaved_line(report) for report in early.left])
         elif is_restarting:
-            say_error(summary.restart_line(mount.run, upload_command(mount, team)))
+            say_error(summary.restart_line(mount.run, team.upload_command()))
         if not self._running():
             return  # all end together after all
         if is_restarting:
-            self.left_s = time.monotonic()
-            if team is not None:
-                team.meeting.post(TASK_LEFT, str(int(time.time())))
+            team.meeting.post(TASK_LEFT, str(int(time.time())))
         is_safe = is_restarting or not early.problem
         for task in failed:
             self._group.dismiss(task, Exit((task.status or 0) if is_safe else EXIT_NOT_DURABLE))

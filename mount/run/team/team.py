@@ -7,12 +7,18 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
-from mount.run.meeting.meeting import Meeting, Stage, listed, pauses
+from fs.errors import CkptfsError
+from mount.console.output import count_text, say_warnings
+from mount.protocol.calls import ask_within
+from mount.protocol.client import CLIENT_S
+from mount.protocol.requests import JobEndRequest
+from mount.run.meeting.meeting import GATHER_S, Meeting, Stage, listed, pauses
 from mount.run.mounting.job_mount import JobMount
 from mount.run.mounting.team_start import TeamStart
 from mount.run.node.processes import is_interrupted
@@ -20,7 +26,8 @@ from mount.run.node.start_waits import NOTICE_S, WaitNotice
 from mount.run.team.late_join import LateAdmission, join_running
 from mount.run.team.peers import JobPeers
 from mount.run.team.quorum import DROPPED, QuorumWatch
-from mount.run.uploading.drain import drain_once
+from mount.run.uploading.drain import await_replicas, drain_once
+from mount.run.uploading.upload_wait import UploadWait
 
 OUTAGE_LEASES = 6  # without etcd for this long, a node cannot tell whether others are alive
 MARGIN_S = 60.0
@@ -33,6 +40,9 @@ class Team:
 
     `is_interrupted`: Ctrl-C has ended a wait, so this node waits for no other any more.
     """
+
+    may_outlive_command = True  # other nodes may go on, or join, after this node's command
+    late_task_s = GATHER_S  # the wait for a late task, which could not form the cluster again
 
     def __init__(self, meeting: Meeting, mount: JobMount) -> None:
         self.meeting = meeting
@@ -48,11 +58,19 @@ class Team:
 
     def start(self) -> None:
         """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
-        if self.meeting.is_late:
-            join_running(self.meeting, self._mount)
-            self._failed_before = self.meeting.at(Stage.FAILED)
-        else:
-            TeamStart(self.meeting, self._mount).run()
+        meeting, mount = self.meeting, self._mount
+        try:
+            if meeting.is_late:
+                join_running(meeting, mount)
+                self._failed_before = meeting.at(Stage.FAILED)
+            else:
+                TeamStart(meeting, mount).run()
+        except (CkptfsError, OSError):
+            self.fail()
+            with contextlib.suppress(CkptfsError, OSError):
+                # after a cold start, a cluster has no files
+                mount.close(erase=mount.is_mounted and not mount.is_warm)
+            raise
 
     def watch(self) -> None:
         """Call it after the start of the command: a process with threads must not fork."""
@@ -96,6 +114,11 @@ class Team:
         meeting = self.meeting
         return meeting.node == min(self.present, key=lambda node: (node != meeting.first, node))
 
+    @property
+    def is_unwritten(self) -> bool:
+        """Whether all commands have ended without writing to the mount."""
+        return self.meeting.at(Stage.UNWRITTEN) == self.meeting.nodes
+
     def behind(self, stage: Stage) -> set[str]:
         """Returns the other nodes that have yet to reach a stage."""
         meeting = self.meeting
@@ -131,7 +154,7 @@ class Team:
         limit_s = OUTAGE_LEASES * self._mount.patience.lease_s
         return self._quorum.is_lost or self._peers.outage_s > limit_s
 
-    def reach(self, stage: Stage, timeout_s: float) -> bool:
+    def _reach(self, stage: Stage, timeout_s: float) -> bool:
         """Marks a stage, and waits for the others. Returns whether they have all marked it."""
         for _ in self.waiting(stage, timeout_s):
             pass
@@ -201,11 +224,53 @@ class Team:
         if nodes:
             self.gone |= self._peers.silent(nodes)
 
-    def leave(self) -> bool:
-        """Tells the others that this node's daemons have ended. Returns whether it is the last node."""
+    def is_intact(self, *, is_signalled: bool) -> bool:
+        """Returns whether the mount still takes new work without a delay."""
+        # New copies would wait for the lease of a dead node. And no node takes any after the launcher's signal.
+        return not (self.gone or is_signalled)
+
+    def await_replicas(self, is_wanted: Callable[[], bool]) -> bool:
+        """Waits until other nodes have this one's closed files. Returns whether that is still wanted."""
+        wait = UploadWait(self._mount.run, self._mount.patience.umount_drain_s, self)
+        left = await_replicas(wait, lambda: is_wanted() and not self.has_losses)
+        if not is_wanted():
+            return False
+        if left:
+            say_warnings([f"{count_text(left, 'file', 'is')} on too few nodes"])
+        return True
+
+    def begin_upload(self) -> None:
+        """Waits until all nodes drain. Then no node stays, and the last save is finished."""
+        run, timeout_s = self._mount.run, self._mount.patience.umount_drain_s
+        with contextlib.suppress(CkptfsError):
+            ask_within(run, JobEndRequest("hurry"), CLIENT_S)
+        drain_once(run)
+        self._reach(Stage.DRAINING, timeout_s if math.isinf(timeout_s) else MARGIN_S)
+
+    def upload_command(self) -> str:
+        """Returns the command that uploads the files which the job leaves in RAM."""
+        return self._mount.mark.upload_command(self.meeting.nodes - self.gone)
+
+    def fate_of_files(self) -> str:
+        """Says what becomes of the files after a failed upload."""
+        remedy = f"; to upload them: {self.upload_command()}" if self._mount.uploads else ""
+        return f"the files stay in RAM{remedy}"
+
+    def end_together(self, *, keeps: bool) -> bool:
+        """Waits until no node needs this one. Returns whether to kill its daemons. *keeps*: a restart gets the RAM."""
+        return self._reach(Stage.UPLOADED, self._mount.patience.umount_drain_s + MARGIN_S)
+
+    def leave(self, *, is_killed: bool) -> bool:
+        """Tells the others if this node's daemons were killed. Returns whether it must release the store."""
+        if not is_killed:
+            return False  # after an orderly unmount, the last worker of a cluster does that
         self._stop.set()
         self.meeting.mark(Stage.LEFT)
         return not self.present
+
+    def needs_exit_note(self, *, is_released: bool) -> bool:
+        """Returns whether the store needs a note on the cluster's end. A released claim names no lost node."""
+        return bool(self.gone) or not is_released
 
     def close(self) -> None:
         self._stop.set()

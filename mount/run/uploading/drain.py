@@ -7,10 +7,11 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from fs.errors import CkptfsError
-from mount.console.output import say_error
+from mount.console.output import count_text, say_error
 from mount.console.progress import ProgressBar
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.calls import ask_within, ask_worker
@@ -32,6 +33,24 @@ WRITERS_S = 10.0  # for child processes of the command that still have files ope
 MONITORS_S = 10.0  # then for all nodes to end them (mount.run.uploading.stray_writers)
 POLL_S = 0.1
 REPLICAS_S = 60.0  # other nodes may have no room for them
+
+
+class UploadResult(NamedTuple):
+    """*problem*: why the store lacks files, or "". *left*: these files, if they are known."""
+
+    problem: str = ""
+    left: Sequence[UnsavedReport] = ()
+
+
+def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult:
+    """Uploads the files of a job whose commands have ended."""
+    try:
+        team.begin_upload()
+        if left := upload_rest(run, timeout_s, team):
+            return UploadResult(f"{count_text(len(left), 'change', 'is')} not uploaded", left)
+    except CkptfsError as error:
+        return UploadResult(f"cannot upload the remaining files: {error}")
+    return UploadResult()
 
 
 def drain_once(run: RunDir) -> None:
@@ -72,16 +91,14 @@ def await_replicas(wait: UploadWait, is_wanted: Callable[[], bool]) -> int:
         time.sleep(POLL_S)
 
 
-def upload_rest(
-    run: RunDir, timeout_s: float, team: OtherNodes | None = None
-) -> list[UnsavedReport]:
+def upload_rest(run: RunDir, timeout_s: float, team: OtherNodes) -> list[UnsavedReport]:
     """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
-    is_quiet = team is not None and not team.speaks
+    is_quiet = not team.speaks
     with stray_writers.ended_after(run, WRITERS_S), ProgressBar(TITLE, quiet=is_quiet) as bar:
         return _upload(run, UploadWait(run, timeout_s, team, bar), team)
 
 
-def _upload(run: RunDir, wait: UploadWait, team: OtherNodes | None) -> list[UnsavedReport]:
+def _upload(run: RunDir, wait: UploadWait, team: OtherNodes) -> list[UnsavedReport]:
     left: list[UnsavedReport] = []
     while True:
         problem = None
@@ -98,7 +115,7 @@ def _upload(run: RunDir, wait: UploadWait, team: OtherNodes | None) -> list[Unsa
             if not run.is_live():
                 raise CkptfsError(f"the mount has ended early; see {run.log}") from error
             problem = error
-        if team is not None and team.has_lost_etcd:
+        if team.has_lost_etcd:
             raise CkptfsError(NO_QUORUM)
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
         is_only_open &= problem is None

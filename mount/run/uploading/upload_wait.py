@@ -44,6 +44,20 @@ class OtherNodes(Protocol):
     @property
     def has_lost_etcd(self) -> bool: ...
 
+    def begin_upload(self) -> None: ...
+
+
+class NoOtherNodes:
+    """Takes the place of the team before the start of a job, and in its guard."""
+
+    def __init__(self) -> None:
+        self.is_interrupted = self.has_lost_etcd = False
+        self.speaks = True
+        self.paused: set[str] = set()
+
+    def begin_upload(self) -> None:
+        pass
+
 
 class Standstill:
     """Counts the time in which waiting does not help. Pure.
@@ -87,7 +101,7 @@ def awaits_store(uploads: dict[str, Any]) -> bool:
 
 
 class UploadWait:
-    """One wait on the mount *run*. *limit_s*: for all of it; may be infinite. *team*: None on one node.
+    """One wait on the mount *run*. *limit_s*: for all of it; may be infinite.
 
     *bar*: on a terminal, it takes the place of the lines. Raises CkptfsError.
     """
@@ -96,7 +110,7 @@ class UploadWait:
         self,
         run: RunDir,
         limit_s: float,
-        team: OtherNodes | None = None,
+        team: OtherNodes,
         bar: ProgressBar | None = None,
     ) -> None:
         self._run = run
@@ -121,7 +135,7 @@ class UploadWait:
 
         def go_on(_: object) -> None:
             self._look_if_due()
-            if self._team is not None and self._team.has_lost_etcd:
+            if self._team.has_lost_etcd:
                 raise CkptfsError(NO_QUORUM)
             if self._has_ctrl_c():
                 raise CkptfsError("interrupted")
@@ -139,7 +153,7 @@ class UploadWait:
             self._counted_s = self._looked_s
             if self._uploads is not None and not self._silent:
                 self.standstill.note(self._uploads, passed_s, is_copying=self._is_copying)
-        if not self._run.is_live() or (self._team is not None and self._team.has_lost_etcd):
+        if not self._run.is_live() or self._team.has_lost_etcd:
             return True
         is_stuck = self.standstill.stuck_s > self._stuck_limit_s
         return is_stuck or time.monotonic() > self._end_s or self._has_ctrl_c()
@@ -151,15 +165,13 @@ class UploadWait:
 
     def _has_ctrl_c(self) -> bool:
         if is_interrupted(0):
-            self._is_interrupted = True
-            if self._team is not None:
-                self._team.is_interrupted = True
+            self._is_interrupted = self._team.is_interrupted = True
         return self._is_interrupted
 
     def _look_if_due(self) -> None:
         if time.monotonic() - self._looked_s >= LOOK_S:
             self._look()
-            if self._team is None or self._bar is None or self._team.speaks:
+            if self._bar is None or self._team.speaks:
                 self._show()
 
     def _look(self) -> None:
@@ -171,7 +183,7 @@ class UploadWait:
             self._uploads = uploads = status["durable"] or _as_uploads(status["cluster"])
             self._forecast.note(uploads, time.time())
             self._silent = "" if uploads.get("is_known", True) else "the elected node"
-            if self._team is not None and (paused := self._team.paused):
+            if paused := self._team.paused:
                 self._silent = self._silent or f"node {min(paused)}"
             if cluster := status["cluster"]:
                 self._is_copying = cluster["peer_sent_bytes"] > self._copied_bytes

@@ -61,6 +61,20 @@ def test_failed_upload_is_status_6_and_continues_later(site):
     assert site.leftovers() == []
 
 
+def test_team_of_one_starts_no_etcd_and_posts_no_stages(site):
+    script = SAVE.format(1) + "echo ready; await end"
+    task = site.start(script, "--mountpoint", str(site.store), SLURMD_NODENAME="odd=name /ü")
+    task.until_printed("ready")
+    assert "on 1 node," in task.whole_output
+    assert list(task.node.run_dir.glob(".jobs/*.running"))
+    assert not list(task.node.run_dir.glob(".jobs/*.state"))
+    assert not list(site.board.glob("[!.]*.*"))
+    site.flag("end")
+    task.succeeds()
+    assert site.is_released()
+    assert site.leftovers() == []
+
+
 def test_killed_run_ends_its_command_and_its_mount(site):
     site.config.write_text(HOURLY)
     task = site.start(SAVE.format(1) + SAVE.format(2) + "echo ready; await never")

@@ -97,10 +97,9 @@ def test_variables_of_slurm_give_a_step_or_one_error():
             step = find_step(environ, "host")
         except ConfigError:
             continue
-        if step is not None:
-            assert 0 <= step.rank < step.nodes, environ
-            assert "/" not in step.job + step.step + step.node, environ
-            clusters += step.nodes > 1
+        assert 0 <= step.rank < step.nodes, environ
+        assert "/" not in step.job + step.step + step.node, environ
+        clusters += step.nodes > 1
     assert clusters
 
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from mount.run.command import WATCH_S
+from mount.run.running import WATCH_S
 from tests.mount.run.lib import JobSite, Task
 from tests.mount.run.restart.test_warm_start import kill
 from tests.mount.run.test_alone import HOURLY

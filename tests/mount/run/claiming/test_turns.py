@@ -19,7 +19,7 @@ from mount.run.claiming.presence import StartPresence
 from mount.run.claiming.turns import Action, JobStart, Phase, choose_turn, phase_for
 from mount.run.meeting.meeting import Stage, gather
 from mount.run.scheduler.allocation import allocated_nodes, job_of, own_variables
-from mount.run.scheduler.step import JobStep, find_step
+from mount.run.scheduler.step import JobStep, find_step, lone_step
 from mount.system.run_dir import RunDir
 from tests.mount.run.meeting.test_launchers import board_of
 from tests.support.nodes.memory_store import MemoryStore
@@ -97,7 +97,9 @@ def test_simultaneous_starts_have_one_mount_and_no_split():
 def test_released_claim_ends_the_note_of_a_dead_node(tmp_path):
     store = MemoryStore()
     Ownership(store, Owner("old", "old")).claim()
-    new = claim.JobClaim(None, RunDir("new", tmp_path), store, board_of(tmp_path), covers=True)
+    new = claim.JobClaim(
+        lone_step("h"), RunDir("new", tmp_path), store, board_of(tmp_path), covers=True
+    )
     assert not new.has_ended_at(frozenset("abc"), "bc")
     release_ended(store, "old")
     assert new.has_ended_at(frozenset("abc"), "bc")
@@ -140,7 +142,9 @@ def test_batch_script_ignores_the_step_of_its_submitter(tmp_path, file, of_batch
 
 
 def test_job_has_one_name_and_size_in_all_its_steps():
-    assert job_of({"SLURM_JOB_ID": "8", "SLURM_JOB_ID_HET_GROUP_0": "7"}, None) == "slurm-7"
+    assert (
+        job_of({"SLURM_JOB_ID": "8", "SLURM_JOB_ID_HET_GROUP_0": "7"}, lone_step("h")) == "slurm-7"
+    )
     assert allocated_nodes({"SLURM_JOB_CPUS_PER_NODE": "72(x2),36"}) == 3
 
 
@@ -153,7 +157,9 @@ def test_old_note_alone_ends_no_job(tmp_path, monkeypatch, is_alive):
     (tmp_path / HIDDEN).mkdir()
     notes.show(trainer := JobStart("1", "job-2", phase=Phase.RUNNING, places=frozenset("b")))
     Ownership(store, Owner("old", "old")).claim()
-    new = claim.JobClaim(None, RunDir("new", tmp_path), store, board_of(tmp_path), covers=True)
+    new = claim.JobClaim(
+        lone_step("h"), RunDir("new", tmp_path), store, board_of(tmp_path), covers=True
+    )
     others = OtherStarts(DirectoryBoard(tmp_path / HIDDEN), ME, new)
     for now_s in range(15):
         if is_alive and now_s % 5 == 4:

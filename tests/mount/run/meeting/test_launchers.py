@@ -24,7 +24,7 @@ from mount.run.claiming.claim import release
 from mount.run.command import run
 from mount.run.meeting import meeting
 from mount.run.meeting.meeting import Stage
-from mount.run.scheduler.step import JobStep, find_step
+from mount.run.scheduler.step import JobStep, find_step, lone_step
 from mount.system.run_dir import RunDir
 from tests.mount.run.test_cluster import with_etcd
 from tests.s3.bucket import PREFIX, Bucket
@@ -54,7 +54,7 @@ def test_launcher_gives_count_and_rank(count, rank):
     assert find_step(environ, "h") == JobStep("", "", 0, 3, 2, "h-2", may_be_alone=True)
     assert find_step(environ, "h", nodes=3) == JobStep("", "", 0, 3, 2, "h-2")
     assert find_step(environ, "h", nodes=1).nodes == 1
-    assert (find_step({count: "1:4", rank: "0"}, "h") is None) == (count != "PET_NNODES")
+    assert (find_step({count: "1:4", rank: "0"}, "h") == lone_step("h")) == (count != "PET_NNODES")
 
 
 def test_the_launcher_of_this_process_counts():
@@ -64,7 +64,7 @@ def test_the_launcher_of_this_process_counts():
     assert find_step(slurm | mpirun, "h").nodes == 3
     assert find_step(slurm | ranks, "h").nodes == 2
     assert find_step(ranks | {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "1"}, "h").nodes == 1
-    assert find_step(ranks | {"PET_NNODES": "1", "PET_NODE_RANK": "0"}, "h") is None
+    assert find_step(ranks | {"PET_NNODES": "1", "PET_NODE_RANK": "0"}, "h") == lone_step("h")
 
 
 def test_any_variables_and_flags_give_a_valid_step():
@@ -75,11 +75,11 @@ def test_any_variables_and_flags_give_a_valid_step():
         environ = {name: rng.choice(values) for name in rng.sample(names, 8)}
         flags = rng.choice([None, None, 1, 2]), rng.choice([None, None, 0, 2])
         try:
-            step = find_step(environ, rng.choice(["h", "ü/" * 40]), *flags)
+            step = find_step(environ, host := rng.choice(["h", "ü/" * 40]), *flags)
         except ConfigError:
             assert flags != (None, None), environ
             continue
-        if step is not None:
+        if step != lone_step(host):
             assert 0 <= step.rank < step.nodes, environ
             check_node(step.node, {})
             clusters += step.nodes > 1

@@ -85,7 +85,7 @@ def test_nodes_meet_in_any_distribution_of_tasks(tmp_path, launcher):
             assert find_tasks(environ)[:2] == (layout.count(layout[rank]), rank)
             steps.setdefault(layout[rank], find_step(environ, layout[rank]))
         if len(steps) == 1:
-            assert all(step is None or step.nodes == 1 for step in steps.values())
+            assert all(step.nodes == 1 for step in steps.values())
             continue
         with ThreadPoolExecutor(len(steps)) as pool:
             boards = [[board_of(tmp_path)] for _ in steps]

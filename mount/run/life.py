@@ -1,0 +1,168 @@
+"""The life of a job on one node: meet, claim, mount, run, upload, leave.
+
+Invariants:
+- A node whose command has succeeded serves the others of its step until their commands have ended, and waits for the
+  upload.
+- From the mount on, a guard uploads and unmounts if this process is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from fs.safety_times import CLAIM_S
+from fs.storage.boards import board_in_store
+from mount.console.output import say_error, say_warnings
+from mount.run.claiming.claim import had_cluster
+from mount.run.claiming.entry import JobEntry
+from mount.run.claiming.presence import StartPresence
+from mount.run.claiming.turns import Action, Phase
+from mount.run.leaving import guard
+from mount.run.leaving.departure import EndOptions, JobDeparture
+from mount.run.leaving.other_commands import await_other_commands, tell_of_end
+from mount.run.leaving.restart_follows import RestartRule
+from mount.run.leftovers import leftovers
+from mount.run.meeting.venues import meet
+from mount.run.mounting.job_mount import JobMount
+from mount.run.node import places, processes
+from mount.run.node.namespace_view import JobView
+from mount.run.node.start_waits import watched_start
+from mount.run.output import summary
+from mount.run.output.kept_log import KeptLog
+from mount.run.output.relay import Relay
+from mount.run.preparing import RunArguments, prepare_mount, prepare_process
+from mount.run.running import run_command
+from mount.run.scheduler import allocation
+from mount.run.scheduler.step import JobStep
+from mount.run.tasks.node_process import TaskGroup
+from mount.run.tasks.task import run_bare
+from mount.run.tasks.task_commands import TaskCommands
+from mount.run.team.team_of_one import form_team
+from mount.run.uploading import drain
+
+
+def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
+    """Does a node's part in a job, and returns the exit status. *group*: its tasks, if it has several."""
+    step, view, run = prepare_process(arguments)
+    settings = arguments.loaded.settings
+    kills, preloads = arguments.kill_on_bad_exit, arguments.preloads
+    starting = contextlib.ExitStack()  # after an error it stays open, for the clean-up
+    starting.enter_context(watched_start(settings.durable))
+    if group is not None:
+        group.listen()
+    mount = prepare_mount(arguments, step, view, run)
+    directory = view.covered or mount.path
+    options = EndOptions(directory, arguments.restart_follows, kills)
+
+    with contextlib.ExitStack() as stack:
+        presence, entry = StartPresence(directory), None
+        stack.callback(presence.close)
+        if view.covered is not None and mount.claim is not None:
+            entry = JobEntry(directory, run, mount.claim, presence, step)
+        else:  # jobs take turns only under --over, so a second one on this node fails at once
+            lock_fd = _reserve_name(stack, mount, step, patience_s=0)
+
+        # 1. Meet the other nodes of the step.
+        meeting = meet(
+            step,
+            settings,
+            mount.store,
+            lambda: not mount.is_always_cluster and had_cluster(mount.store),
+        )
+
+        # 2. Claim the directory, or join the step that has it, or run beside that without a mount.
+        if entry is not None:
+            # only a mount uploads the files that an earlier start has left in RAM
+            why_bare = (
+                "" if run.has_data() else allocation.why_ranks_miss_mount(step, mount.command)
+            )
+            action, meeting = entry.take_turn(
+                meeting, why_bare=why_bare, takes_over=mount.takes_over
+            )
+            if action is Action.BARE:
+                starting.close()
+                return _run_bare(group, mount.command, view, directory)
+            # the first node of the last job has ended, and this one may still be freeing its memory
+            patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0
+            try:
+                lock_fd = _reserve_name(stack, mount, step, patience_s)
+            except BaseException:
+                meeting.close(set())
+                raise
+
+        # 3. Mount, once the last owner of the store has ended: with its RAM, or else empty.
+        team = form_team(meeting, mount)
+        stack.callback(team.close)
+        stack.enter_context(processes.guarded(guard.__name__, run.name, lock_fd))
+        team.start()
+        presence.enter(Phase.RUNNING)
+        if meeting.is_first:
+            nodes = len(meeting.nodes)
+            say_error(summary.start_line(run, settings, directory, nodes, preloads=preloads))
+        relay = Relay(run, _kept_log(mount, step), is_first=meeting.is_first)
+        starting.close()
+
+        # 4. Run the command, and serve the other nodes until theirs have ended too.
+        tasks = TaskCommands(group, mount, view, team, options) if group else None
+        ended = run_command(
+            tasks, mount, view, team, relay, presence=presence, kills=kills, preloads=preloads
+        )
+        view.close()
+        stack.enter_context(drain.exit_at_unheard_ctrl_c())
+        restart = RestartRule(mount, team, ended, is_wanted=arguments.restart_follows)
+        leave = JobDeparture(mount, team, relay, ended, options)
+        tell_of_end(mount, team, ended, restart, presence, relay)
+        status = await_other_commands(mount, team, ended, restart, leave, kills=kills)
+        if status is not None:
+            return status  # this node has left early, because launchers act only on an exit
+        if team.is_dropped:
+            return leave.dropped()
+
+        # 5. Upload the remaining files, unless the next start does so.
+        presence.enter(Phase.UPLOADING)
+        if mount.is_deleted():
+            return leave.without_files()
+        if restart.is_agreed():
+            is_intact = team.is_intact(is_signalled=restart.is_signalled())
+            if not is_intact or team.await_replicas(restart.applies_here):
+                return leave.for_restart(is_intact=is_intact)
+        keeps, is_unwritten = restart.keeps_ram(), team.is_unwritten
+        upload = drain.UploadResult()
+        if mount.uploads:
+            upload = drain.last_upload(run, mount.patience.umount_drain_s, team)
+
+        # 6. Leave: report, unmount, free the memory, and release the store.
+        if team.is_dropped:
+            return leave.dropped()
+        return leave.after_upload(upload, keeps=keeps, is_unwritten=is_unwritten)
+
+
+def _reserve_name(
+    stack: contextlib.ExitStack, mount: JobMount, step: JobStep, patience_s: float
+) -> int:
+    """Takes the mount's name on this node, and frees the RAM of ended jobs. Returns the lock for the guard."""
+    if step.idle_nodes:
+        say_warnings(["only this node of the job gets the mount; start `ckptfs run` with srun"])
+    lock_fd = stack.enter_context(places.reserved(mount.run, patience_s))
+    mount.require_free_name()
+    stack.enter_context(leftovers.freed_beside(mount.run))
+    return lock_fd
+
+
+def _run_bare(
+    group: TaskGroup | None, command: Sequence[str], view: JobView, directory: Path
+) -> int:
+    processes.stop_fork_server()
+    if group is not None:
+        return group.run_bare(directory)
+    view.covered = None
+    return run_bare(command, str(directory), partial(view.prepare_command, directory))
+
+
+def _kept_log(mount: JobMount, step: JobStep) -> KeptLog:
+    store = mount.store
+    board = board_in_store(store, mount.settings.store_directory, "logs") if store else None
+    return KeptLog(mount.run.log, board, step.node)

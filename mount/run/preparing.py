@@ -1,0 +1,110 @@
+"""Prepares a node for a job: warns of its options, enters its namespaces, and builds the parts of its mount."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from fs.storage.boards import board_in_store
+from fs.storage.options import S3Options, open_store, preload_store
+from mount.config import loader
+from mount.config.settings import Settings
+from mount.console.output import say_warnings
+from mount.run.claiming.claim import JobClaim
+from mount.run.mounting import covering
+from mount.run.mounting.job_mount import JobMount
+from mount.run.node import places, processes
+from mount.run.node.job_mark import JobMark, inode_of
+from mount.run.node.namespace_view import JobView
+from mount.run.scheduler import allocation
+from mount.run.scheduler.step import JobStep
+from mount.system import logind, namespaces
+from mount.system.run_dir import RunDir
+
+OWN_FDS = "/proc/self/fd/"
+
+
+class RunArguments(NamedTuple):
+    """The checked command line of `ckptfs run`.
+
+    options: for `ckptfs mount`
+    given: the user's own options, for the commands that messages suggest
+    """
+
+    command: Sequence[str]
+    loaded: loader.LoadedSettings
+    options: tuple[str, ...]
+    given: list[str]
+    step: JobStep
+    mountpoint: Path | None
+    over: str | None
+    kill_on_bad_exit: bool
+    restart_follows: bool
+    preloads: bool
+
+
+def prepare_process(arguments: RunArguments) -> tuple[JobStep, JobView, RunDir]:
+    """Does all that must precede the first thread and the first connection. Raises CkptfsError, OSError."""
+    settings, step = arguments.loaded.settings, arguments.step
+    if step.rank == 0:
+        say_warnings(_warnings(arguments.loaded))
+    view = JobView(_covered_store(settings, arguments.mountpoint))
+    if view.covered is not None:
+        step = allocation.in_shared_directory(step, os.environ)
+    if step.rank == 0 and view.covered is not None:
+        say_warnings(covering.tilde_warnings(arguments.command, view.covered))
+        if not namespaces.may_mount():
+            say_warnings(covering.tool_warnings(arguments.command))
+    view.prepare_daemons()
+    processes.block_signals()
+    processes.ignore_output_errors()
+    preload_store(settings.durable)
+    run = RunDir(places.job_name(settings, step))
+    in_cluster = max(step.nodes, step.job_nodes) > 1
+    processes.start_fork_server(in_cluster=in_cluster, has_ram=os.path.exists(run.index))
+    return step, view, run
+
+
+def prepare_mount(arguments: RunArguments, step: JobStep, view: JobView, run: RunDir) -> JobMount:
+    """Chooses the mountpoint and opens the store. Mounts nothing yet. Raises CkptfsError, OSError."""
+    settings = arguments.loaded.settings
+    if step.rank == 0 and logind.deletes_at_logout(run.path, os.getuid()):
+        say_warnings([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
+    if view.covered is not None:
+        # a suspended job may have its mount there, which answers no lstat
+        path = Path(os.path.realpath(run.hidden_mountpoint.parent), run.hidden_mountpoint.name)
+    else:
+        path = Path(os.path.realpath(arguments.mountpoint or places.default_mountpoint(run.name)))
+    claim = None
+    if settings.durable and not settings.read_only:
+        store = open_store(settings.durable, S3Options(**settings.s3))
+        board = board_in_store(store, settings.store_directory)
+        claim = JobClaim(step, run, store, board, covers=view.covered is not None)
+    given = list(arguments.given)
+    if arguments.over is None and not any(word.partition("=")[0] == "--durable" for word in given):
+        given += "--durable", settings.durable
+    if arguments.over is None and view.covered is not None:
+        given += "--mountpoint", str(view.covered)
+    mark = JobMark(given, bool(step.step), inode_of(settings.store_directory))
+    # a configuration from a pipe is in the memory of this process, where the daemons open it
+    options = [word.replace(OWN_FDS, f"/proc/{os.getpid()}/fd/") for word in arguments.options]
+    return JobMount(
+        run, path, arguments.loaded, options, claim, mark=mark, command=arguments.command
+    )
+
+
+def _warnings(loaded: loader.LoadedSettings) -> list[str]:
+    warnings = list(loaded.warnings)
+    if not loaded.settings.durable:
+        warnings.append("all files are erased when the command ends; to keep them, pass --durable")
+    return warnings
+
+
+def _covered_store(settings: Settings, mountpoint: Path | None) -> Path | None:
+    """Returns the real path of the mountpoint if it is the store."""
+    if mountpoint is None or not settings.store_directory:
+        return None
+    real = os.path.realpath(mountpoint)
+    return Path(real) if real == os.path.realpath(settings.store_directory) else None
