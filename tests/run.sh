@@ -3,7 +3,6 @@
 #
 #     ./tests/run.sh                                 lint, types and the default tier of tests
 #     ./tests/run.sh --quick                         only tests without root and /dev/fuse; installs no server, no torch
-#     ./tests/run.sh --changed                       only the tests of changed folders; stops within ten minutes
 #     ./tests/run.sh --shard=2/6                     a sixth of the tests; lint and types only in the first shard
 #     ./tests/run.sh --long                          also long random series and benchmarks
 #     ./tests/run.sh --long PART                     one part of the tests that --long adds (docs/CONTRIBUTING.md)
@@ -17,19 +16,17 @@
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
 #   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
 #   CKPTFS_TEST_WORKERS     number of pytest processes (default: two for each core, with --quick one; at most one for 2 GiB)
-#   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200), with --changed
-#                           for both together (default: 540)
+#   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200)
 set -euo pipefail
 
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$repo"
 venv=${CKPTFS_TEST_VENV:-$repo/.venv-test}
-needs=all is_long='' is_changed='' part=''
+needs=all is_long='' part=''
 arguments=()
 while (($#)); do
     case $1 in
         -h | --help) exec sed -n '2,/^set /s/^# \{0,1\}//p' tests/run.sh ;;
-        --changed) is_changed=yes ;;
         --quick) needs=quick; arguments+=("$1") ;;
         --long)
             is_long=yes
@@ -44,9 +41,7 @@ done
 set -- "${arguments[@]}"
 has_lint=yes
 if [[ -n $part || ($* =~ --shard[=\ ]([0-9]+) && ${BASH_REMATCH[1]} != 1) ]]; then has_lint=; fi
-timeout_s=7200
-[[ -z $is_changed ]] || timeout_s=540 # pytest then has a minute to end
-timeout_s=${CKPTFS_TEST_TIMEOUT_S:-$timeout_s}
+timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
 unset CKPTFS_TEST_TIMEOUT_S # ckptfs would take it for a misspelt setting
 apart= # a run apart from the default suite: a package in tests/deploy
 if [[ ${1:-} == --platforms || ${1:-} == --kubernetes ]]; then apart=${1#--}; shift; fi
@@ -58,8 +53,6 @@ export AWS_EC2_METADATA_DISABLED=true
 
 say() { printf '\n-- %s\n' "$*"; }
 die() { printf 'tests/run.sh: %s\n' "$*" >&2; exit 1; }
-
-[[ -z $is_changed || -z $part ]] || die "--changed and --long $part both choose the tests; give one of them"
 
 default_workers() {
     # Tests with mounts mostly wait, and each of their processes starts its own Ceph.
@@ -253,8 +246,7 @@ clean_up() {
 
 failed=()
 has_run=
-is_unfinished=
-files=() # of a part or a change
+files=() # of a part
 
 lint() {
     local status=0 command
@@ -279,33 +271,18 @@ finish_lint() {
     cat "$work/lint.log"
 }
 
-choose_files() {
-    local names
-    names=$(python -m "$@")
-    [[ -z $names ]] || mapfile -t files <<<"$names"
-}
-
 run_pytest() {
-    local log=$work/pytest.log status=0 tee_pid limit_s=$timeout_s
-    if [[ -n $is_changed ]]; then
-        ((${#files[@]})) || return 0
-        limit_s=$((timeout_s - SECONDS))
-        ((limit_s > 0)) || { is_unfinished=yes; return; }
-    fi
+    local log=$work/pytest.log status=0 tee_pid
     say "pytest $*"
     # tee runs in a process substitution, because a pipeline would wait for every daemon that keeps the output open.
     TMPDIR=$work CKPTFS_TEST_RUN=$work \
-        timeout --foreground --signal=INT --kill-after=60 "$limit_s" \
+        timeout --foreground --signal=INT --kill-after=60 "$timeout_s" \
         python -m pytest "${files[@]}" "$@" > >(exec tee -a "$log") 2>&1 || status=$?
     tee_pid=$!
     for _ in {1..50}; do
         kill -0 "$tee_pid" 2>/dev/null || break
         sleep 0.1
     done
-    if [[ -n $is_changed && $status == 124 ]]; then
-        is_unfinished=yes
-        grep -qE '[0-9]+ (failed|error).* in [0-9.]+s' "$log" || return 0
-    fi
     case $status in
         0 | 5) ;;
         124 | 137) failed+=("pytest $1 (timed out after $timeout_s s)") ;;
@@ -322,13 +299,12 @@ python -m fs.fuse.library
 python -m compileall -q fs replicator mount # tests without root cannot save what they compile
 
 if [[ -n $part ]]; then
-    choose_files tests.support.parts "$part"
+    names=$(python -m tests.support.parts "$part")
+    mapfile -t files <<<"$names"
     set -- --beyond-default "$@"
     # These have one long file, whose tests share no mount.
     case $part in restarted* | generated | job-pauses | simulation-*) set -- --dist load "$@" ;; esac
     [[ $part != soak ]] || export CKPTFS_SOAK_MINUTES=${CKPTFS_SOAK_MINUTES:-15}
-elif [[ -n $is_changed ]]; then
-    choose_files tests.support.changes
 fi
 
 if [[ $EUID == 0 ]]; then
@@ -350,20 +326,13 @@ in_parallel=(--timed=not -n "$workers" --dist loadfile --no-loadscope-reorder)
 lint >"$work/lint.log" 2>&1 &
 lint_pid=$!
 # Tests with real leases or short timeouts run one at a time.
-if [[ -n $is_changed ]]; then
-    # They come last, because a few of them can use up the time.
-    run_pytest "${in_parallel[@]}" "$@"
-    finish_lint
-    run_pytest --timed=only "$@"
-else
-    prioritise_lint 19 # it only takes the CPU time that they leave
-    run_pytest --timed=only "$@"
-    prioritise_lint 0 # a busy machine may have left it none
-    finish_lint
-    run_pytest "${in_parallel[@]}" "$@"
-    [[ -n $has_run ]] || failed+=("pytest (no tests ran)")
-fi
-[[ -n $is_unfinished ]] || check_leftovers || failed+=("leftovers")
+prioritise_lint 19 # it only takes the CPU time that they leave
+run_pytest --timed=only "$@"
+prioritise_lint 0 # a busy machine may have left it none
+finish_lint
+run_pytest "${in_parallel[@]}" "$@"
+[[ -n $has_run ]] || failed+=("pytest (no tests ran)")
+check_leftovers || failed+=("leftovers")
 
 say "result"
 if ! python -c 'from tests.upgrade.installing import has_history; raise SystemExit(not has_history())'; then
@@ -372,8 +341,5 @@ if ! python -c 'from tests.upgrade.installing import has_history; raise SystemEx
 fi
 for name in "${failed[@]}"; do echo "FAILED: $name"; done
 grep -sE '^=*.* in [0-9.]+s( \([0-9:]+\))?( =+)?$' "$work/pytest.log" || true
-[[ -n $has_run$is_unfinished ]] || echo "no tests ran"
-[[ -z $is_unfinished ]] || echo "NOT FINISHED within $timeout_s s; to run all chosen tests, set CKPTFS_TEST_TIMEOUT_S=7200"
 echo "${part:-this run} took $((SECONDS / 60)) min $((SECONDS % 60)) s"
 ((${#failed[@]} == 0)) || exit 1
-[[ -z $is_unfinished ]] || exit 2
