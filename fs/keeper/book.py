@@ -124,6 +124,7 @@ class KeptSeries:
     lacks_pauses: bool = False  # its cuts were forced, or RAM was short (fs.upload.cuts)
     is_released: bool = False
     is_bare: bool = False  # the store keeps nothing of it that has no name (fs.keeper.letting_go)
+    is_held_alone: bool = False  # the only node holds the target of the replicas
     is_recording: bool = False  # its manifest is out of date
 
     def wake(self, *, has_changed: bool = False) -> None:

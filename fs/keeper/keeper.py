@@ -525,7 +525,10 @@ class Keeper:
     async def until_held(self, path: str) -> None:
         """Returns when no series at or below a path waits for replicas."""
         series = self.book.series.values()
-        while any(each.record.ram.target and each.overlaps(path) for each in series):
+        while any(
+            each.record.ram.target and not each.is_held_alone and each.overlaps(path)
+            for each in series
+        ):
             await self.book.progress.next.wait()
 
     async def find_whole(self, found: Collection[KeptSeries]) -> set[KeptSeries]:

@@ -278,6 +278,9 @@ class LocalSite:
     def is_held(self, file: SavedFile) -> bool:
         return file.id in self._own.held
 
+    def is_held_by_absent(self, files: Collection[SavedFile]) -> bool:
+        return False
+
     def is_replicated(self, file: SavedFile) -> bool:
         return False
 

@@ -301,6 +301,10 @@ class Reviewer:
             return partial(choose_target, tier, complete, has_newer=has_newer)
 
         if self._site.has_replicas:
+            # A lone node may die before the others return. They must then still have a checkpoint.
+            older = ram.safe if ram.safe and self._site.is_held_by_absent(ram.safe.files) else None
+            if older and ram.target and await is_true_of_all(self._is_safe, ram.target.files):
+                ram = TierRecord(ram.target)
             ram = await prepared(ram, candidates)(
                 can_copy=lambda each: is_true_of_all(self.has_copy, each.files),
                 is_due=_always,
@@ -308,6 +312,9 @@ class Reviewer:
             if ram.target is not None and await is_true_of_all(self._is_safe, ram.target.files):
                 ram = TierRecord(ram.target)
                 series.wake()  # a newer one may wait
+            series.is_held_alone = older is not None and ram.target is None
+            if older and ram.safe != older:
+                ram = TierRecord(older, ram.target or ram.safe)
         is_current = stored.target is None and candidates[:1] == [stored.safe]
         if store is not None and series.is_loaded and not is_current:
             selected = [await store.select(each) for each in candidates]

@@ -127,6 +127,9 @@ class Site(Protocol):
 
     def is_held(self, file: SavedFile) -> bool: ...
 
+    def is_held_by_absent(self, files: Collection[SavedFile]) -> bool:
+        """Returns whether only one node is left, and others that may return hold any of the files."""
+
     def is_replicated(self, file: SavedFile) -> bool:
         """Returns whether as many nodes as wanted hold a version."""
 

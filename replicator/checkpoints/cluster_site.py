@@ -27,6 +27,7 @@ from fs.checkpoints.records import (
     series_id,
     unpack,
 )
+from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.book import SeriesBook, Signal
 from fs.keeper.journal import RECENT_DEATH_NS
 from fs.keeper.local_site import OwnFiles
@@ -96,6 +97,7 @@ class ClusterSite:
         self._live: dict[int, str] = {}
         self._capable: dict[int, str] = {}
         self._staying: set[int] = set()
+        self._lost_ns: dict[int, int] = {}  # by arena
         self._replica_set = ReplicaSet({})
 
     # records
@@ -193,6 +195,7 @@ class ClusterSite:
         for arena in dead:
             self._marks.pop(arena, None)
         departed = list(map(self._departure, losses))
+        self._lost_ns |= {node.arena: node.at_ns for node in departed if not node.has_left}
         await recover(losses, cause)
         for arena in dead:
             txn = Txn().delete(keys.arena_key(WRITING, arena))
@@ -332,6 +335,17 @@ class ClusterSite:
     def is_held(self, file: SavedFile) -> bool:
         return bool(self._holding(file.id))
 
+    def is_held_by_absent(self, files: Collection[SavedFile]) -> bool:
+        absent = self._absent() if len(self._staying) < 2 else set()
+        return bool(absent) and any(self._orders.holding(file.id) & absent for file in files)
+
+    def _absent(self) -> set[int]:
+        """Returns the arenas without a lease that keep their orders, because they may come back."""
+        since_ns = self._metadata.now_ns() - PATIENCE_NS
+        self._lost_ns = {one: at_ns for one, at_ns in self._lost_ns.items() if at_ns > since_ns}
+        lost = self._lost_ns.keys() - self._live.keys() if len(self._staying) < 2 else set()
+        return self.losses.without_lease() | lost
+
     def is_replicated(self, file: SavedFile) -> bool:
         wanted = max(1, min(1 + self._counts.replicas_of_path(file.key), len(self._staying)))
         return len(self._holding(file.id) & self._staying) >= wanted
@@ -346,7 +360,7 @@ class ClusterSite:
 
     async def hold(self, record: SeriesRecord, files: Collection[SavedFile]) -> None:
         wanted: defaultdict[int, list[Hold]] = defaultdict(list)
-        absent = self.losses.without_lease()  # they may come back
+        absent = self._absent()
         async for file in in_slices(sorted(files, key=lambda file: file.id)):
             arenas = self._holders_of(file)
             for arena in (arenas & self._capable.keys()) | (self._orders.holding(file.id) & absent):

@@ -27,7 +27,8 @@ def train(mount, step, synchronous="FULL"):
 
 @contextlib.contextmanager
 def stopped(mounts):
-    pids = [mount.worker_pid for mount in mounts]
+    # a running supervisor would replace its worker while an fsync waits
+    pids = [pid for mount in mounts for pid in (mount.supervisor_pid, mount.worker_pid)]
     try:
         for pid in pids:
             kill_pid(pid, signal.SIGSTOP)
@@ -37,17 +38,12 @@ def stopped(mounts):
             kill_pid(pid, signal.SIGCONT)
 
 
-LAPSED = pytest.mark.xfail(
-    strict=True, reason="a synced commit waits until all other leases end; the lost save then stays"
-)
-
-
 @pytest.mark.parametrize(
     ("tier", "synchronous"),
     [
         ("replicated", "OFF"),
         pytest.param("durable", "OFF", marks=pytest.mark.long),
-        pytest.param("replicated", "FULL", marks=[pytest.mark.long, LAPSED]),
+        pytest.param("replicated", "FULL", marks=pytest.mark.long),
     ],
 )
 def test_evaluator_database_and_job_survive_the_trainer(nodes, store, tier, synchronous):
