@@ -95,7 +95,7 @@ class CopyChecks(Protocol):
     async def wait_fsync(self, ino: int) -> None:
         """Waits in fsync(2) for the copies that the rules and the order of changes require."""
 
-    async def keep_order(self, ino: int, uid: int, *, is_renamed: bool) -> None:
+    async def keep_order(self, ino: int, uid: int, destination: tuple[int, bytes] | None) -> None:
         """Waits until other nodes have the synced bytes that a user's change must not pass. *ino*: 0 if it is new."""
 
     async def check_contents(self, attr: Attr, flags: int) -> None:
@@ -307,11 +307,11 @@ class Vfs:
             await self._copies.before_change(attr)
 
     async def _keep_order(
-        self, attr: Attr | None, op: Op | None = None, *, is_renamed: bool = False
+        self, attr: Attr | None, op: Op | None = None, destination: tuple[int, bytes] | None = None
     ) -> None:
         """Precedes each change that other nodes see. Without *op*, the owner of the file makes it."""
         if self.shared is not None and self._copies is not None and (user := op or attr):
-            await self._copies.keep_order(attr.ino if attr else 0, user.uid, is_renamed=is_renamed)
+            await self._copies.keep_order(attr.ino if attr else 0, user.uid, destination)
 
     def _notice_change(self, current: Attr) -> None:
         """Notes that the contents have changed, before new attributes hide it.
@@ -565,7 +565,7 @@ class Vfs:
         require_unreserved(destination, op.uid)
         if flags & RENAME_EXCHANGE:
             require_unreserved(source, op.uid)
-        await self._keep_order(self.index.child(*source), op, is_renamed=True)
+        await self._keep_order(self.index.child(*source), op, destination)
         await self._before_change(self.index.child(*source), op)
         now_ns = self.arena.now_ns()
         await self.catalog.prepare_rename(source, destination, flags, op)

@@ -339,9 +339,9 @@ class Copies(CacheOwner):
         if self._cluster is not None:
             self._cluster.replicas.sync_order.note_written(ino)
 
-    async def keep_order(self, ino: int, uid: int, *, is_renamed: bool) -> None:
+    async def keep_order(self, ino: int, uid: int, destination: tuple[int, bytes] | None) -> None:
         if self._cluster is not None:
-            await self._cluster.checks.keep_order(ino, uid, is_renamed=is_renamed)
+            await self._cluster.checks.keep_order(ino, uid, destination)
 
     async def wait_fsync(self, ino: int) -> None:
         if self._uploads is not None and self._uploads.schedule.waits_for_durable(ino):

@@ -33,6 +33,7 @@ REFUSED_EDIT = (
 MAX_REPORTED = 20
 SHOWN_S = 86400.0
 RISK_SHOWN_S = 60.0
+MAX_SEARCHED_BYTES = 16 << 30  # in RISK_SHOWN_S: their hashing takes seconds
 REPEAT_S = 600.0  # between two log lines about one file
 
 
@@ -57,6 +58,17 @@ class _Risk(NamedTuple):
         return f"synced bytes of {name} would be lost with this node: {self.cause}"
 
 
+class _Slowdown(NamedTuple):
+    at_s: float
+    path: str
+
+    def text(self, *, with_name: bool) -> str:
+        return (
+            f"calls wait while {self.path if with_name else 'a file'} is searched for changes that passthrough hides; "
+            "create it first, and then open it in mode 'a' or 'r+'"
+        )
+
+
 class LostLines:
     """The latest losses that this worker has seen."""
 
@@ -64,6 +76,18 @@ class LostLines:
         self._index = index
         self._losses: OrderedDict[InodeNumber, _Loss] = OrderedDict()
         self._risk: _Risk | None = None
+        self._slowdown: _Slowdown | None = None
+        self._searched_since_s, self._searched_bytes = 0.0, 0
+
+    def note_search(self, number: InodeNumber, size_bytes: int) -> None:
+        """Notes that a call waits while a whole file is hashed again. Warns once if that adds up."""
+        if (now_s := time.monotonic()) > self._searched_since_s + RISK_SHOWN_S:
+            self._searched_since_s, self._searched_bytes = now_s, 0
+        self._searched_bytes += size_bytes
+        is_shown = self._slowdown is not None and now_s < self._slowdown.at_s + SHOWN_S
+        if self._searched_bytes > MAX_SEARCHED_BYTES and not is_shown:
+            self._slowdown = _Slowdown(now_s, self._path(number))
+            log.warning("%s", self._slowdown.text(with_name=True))
 
     def report_risk(self, number: InodeNumber, cause: str) -> None:
         """Reports that an fsync has returned without a copy on another node. *cause* includes the remedy."""
@@ -106,9 +130,8 @@ class LostLines:
     def warnings(self, may_see: Callable[[str], bool], run: str = "") -> list[str]:
         """Returns the losses at or below the key *run*. They name only the files that the user *may_see*."""
         now_s = time.monotonic()
-        shown: list[_Loss | _Risk] = [
-            loss for loss in self._losses.values() if now_s < loss.at_s + SHOWN_S
-        ]
+        lasting: list[_Loss | _Risk | _Slowdown | None] = [*self._losses.values(), self._slowdown]
+        shown = [one for one in lasting if one and now_s < one.at_s + SHOWN_S]
         if self._risk is not None and now_s < self._risk.at_s + RISK_SHOWN_S:
             shown.append(self._risk)
         return [

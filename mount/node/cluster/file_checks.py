@@ -53,17 +53,20 @@ class FileChecks:
         if writes and not self._vfs.open_files.has_writers(attr.ino):
             await self._snapshots.take(attr.ino)
 
-    async def keep_order(self, changed: int, uid: int, *, is_renamed: bool) -> None:
+    async def keep_order(
+        self, changed: int, uid: int, destination: tuple[int, bytes] | None
+    ) -> None:
         """Waits for the copies of bytes that were synced before a change."""
         for ino in self._order.synced_unseen(changed, uid):
             with contextlib.suppress(OSError):  # its own close reports that
                 await self._vfs.finish_unseen_sync(ino)
             await self._order.wait_copied(ino)
-        await self._order.before_change(changed, uid)
+        new_key = self._paths.key(*destination) if destination else None
+        await self._order.before_change(changed, uid, new_key or "")
         if self._vfs.open_files.writer_flags(changed) & os.O_DSYNC:  # this may be its close
             await self._vfs.finish_unseen_sync(changed)
             await self._order.wait_fsync(changed)
-        if is_renamed:
+        if destination:
             await self._order.before_rename(changed)
 
     async def wait_fsync(self, ino: int) -> None:

@@ -28,6 +28,7 @@ from replicator.fallback.lost_files import LostFiles
 from replicator.fallback.offers import Offers
 from replicator.fallback.snapshots import Snapshots
 from replicator.fallback.sync_order import SyncOrder
+from replicator.fallback.sync_requests import SyncRequests
 from replicator.fallback.synced_copies import SyncedCopies
 from replicator.fallback.upkeep import Upkeep
 from replicator.metadata.records import Record
@@ -153,7 +154,7 @@ class ClusterReplicas:
                 case messages.CopySynced():
                     return await self.synced_copies.answer(question)
                 case messages.PiecesRequest():
-                    return await self.sync_order.answer(question)
+                    return await self._sync_requests.answer(question)
                 case messages.Poll():
                     if uploader is None:
                         raise messages.Refused("this node has no object store", retry=True)
@@ -261,7 +262,8 @@ class ClusterReplicas:
             metadata.inodes, locations, log_copier, self.offers, self.copier.waiting
         )
         start_soon = names.background.start_soon
-        self.sync_order = SyncOrder(metadata, locations, peers, names.book.grouping, start_soon)
+        self._sync_requests = SyncRequests(metadata, locations, peers, start_soon)
+        self.sync_order = SyncOrder(metadata, locations, self._sync_requests, names.book.grouping)
         self.synced_copies = SyncedCopies(
             metadata.inodes, self.copier, log_copier, peers, self.space, start_soon
         )

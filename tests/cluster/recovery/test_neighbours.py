@@ -1,6 +1,7 @@
 """A trainer loses its node. So does its database, but its evaluator runs elsewhere."""
 
 import contextlib
+import os
 import signal
 import sqlite3
 import zlib
@@ -73,3 +74,17 @@ def test_evaluator_database_and_job_survive_the_trainer(nodes, store, tier, sync
     for mount in others:
         assert Numbered().resume([mount.path]) == 4
         assert execute(mount, "SELECT step FROM metrics") == [1, 2, 3, 4]
+
+
+@pytest.mark.long
+def test_writes_with_o_sync_survive_their_node(nodes):
+    other, writer = map(nodes.add, "ab")
+    ways = {"tokens.bin": os.O_TRUNC | os.O_SYNC, "frames": os.O_APPEND | os.O_DSYNC}
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # their mount is dead
+        for name, flags in ways.items():
+            fd = os.open(writer.path / name, os.O_WRONLY | os.O_CREAT | flags)
+            stack.callback(os.close, fd)
+            for _ in range(3):
+                os.write(fd, b"frame" * 1000)
+        writer.kill_supervisor()
+    assert [(other.path / name).read_bytes() for name in ways] == [b"frame" * 3000] * 2

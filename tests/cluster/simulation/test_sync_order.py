@@ -256,7 +256,6 @@ def test_no_lost_file_is_emptied_because_of_its_name():
     run(story)
 
 
-@pytest.mark.xfail(strict=True, reason="it may be a shard, so nothing waits; its loss gives EIO")
 def test_a_large_file_that_is_synced_once_and_closed_survives():
     async def story(cluster):
         writer, other = await start(cluster)
@@ -264,6 +263,131 @@ def test_a_large_file_that_is_synced_once_and_closed_survives():
         await file.sync()
         await file.calls.close(0)
         await writer.makedirs("run/done")
+        await lose(cluster, writer)
+        assert await file.is_on(other)
+
+    run(story, bytes_per_s=SLOW)
+
+
+async def write_synced(node, name, size=LARGE):
+    file = await SyncedFile(node, name).begin(NEW, size)
+    await file.sync()
+    await file.calls.close(0)
+    return file
+
+
+@pytest.mark.parametrize("way", ["rename", pytest.param("marker", marks=pytest.mark.long)])
+def test_a_result_survives_with_the_sign_that_it_is_done(way):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        for part in "ab":
+            file = await write_synced(writer, "part.tmp" if way == "rename" else part)
+            if way == "rename":
+                await writer.rename(file.path, f"run/{part}")
+            else:
+                await writer.write("run/progress", part.encode())
+        await lose(cluster, writer)
+        assert await read(other, "run/b") == file.data
+
+    run(story, bytes_per_s=SLOW)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["overwrite", "replace", "directory", "weights"])
+def test_a_repeated_save_and_its_marker_wait_for_no_copy(way):
+    async def save(writer, step):
+        paths = {
+            "overwrite": ("state", "", ""),
+            "replace": ("state.tmp", "state.tmp", "state"),
+            "directory": (f"{step}.orbax-checkpoint-tmp/d", f"{step}.orbax-checkpoint-tmp", step),
+            "weights": ("new", "new", f"{'abc'[step]}.pt"),
+        }
+        name, old, new = paths[way]
+        await write_synced(writer, name, LARGE + step)
+        if old:
+            await writer.rename(f"run/{old}", f"run/{new}")
+        await writer.write("run/meta.json", b"%d" % step)
+
+    async def story(cluster):
+        writer, _ = await start(cluster)
+        await save(writer, 0)
+        for step in 1, 2:
+            await cluster.sleep(30)
+            with trio.fail_after(LARGE / SLOW / 4):
+                await save(writer, step)
+        assert not warnings(writer)
+
+    run(story, bytes_per_s=SLOW)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stalls_s", [(0, 0, 0, 7), (40,) * 4])
+@pytest.mark.parametrize("name", ["field.dat", "model.bin"])
+@pytest.mark.parametrize("lost", ["one", "all"])
+def test_no_stall_lets_a_state_pass_its_synced_data(lost, name, stalls_s):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        job = Process(writer)
+        for step, stall_s in zip(b"1234", stalls_s, strict=True):
+            await cluster.sleep(70)
+            await job.write_and_sync(f"run/{name}", bytes([step]) * LARGE)
+            await cluster.sleep(stall_s)
+            await job.write("run/state.json", bytes([step]))
+        await cluster.sleep(2)
+        if lost == "all":
+            data, state = (
+                cluster.store._objects[f"run/{one}"].data for one in (name, "state.json")
+            )
+        else:
+            await lose(cluster, writer)
+            data, state = [await other.read(f"run/{one}") for one in (name, "state.json")]
+        assert data[:1] >= state >= b"3"
+
+    run(story, has_store=lost == "all", bytes_per_s=SLOW / 25)
+
+
+@pytest.mark.parametrize("flags", [NEW | os.O_SYNC, APPEND | os.O_DSYNC])
+def test_no_other_node_passes_a_write_with_o_sync(flags):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = await SyncedFile(writer, "tokens.bin", has_passthrough=True).begin(flags)
+        await other.makedirs("run/done")
+        assert not warnings(writer)
+        await lose(cluster, writer)
+        assert await file.is_on(other)
+
+    run(story, bytes_per_s=SLOW)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="it may be a shard, so only its own node waits; EIO"
+)
+def test_no_other_node_passes_a_result():
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = await write_synced(writer, "result")
+        await other.makedirs("run/done")
+        await lose(cluster, writer)
+        assert await file.is_on(other)
+
+    run(story, bytes_per_s=SLOW)
+
+
+@pytest.mark.long
+def test_an_fsync_waits_for_the_successor_of_a_dead_holder():
+    async def story(cluster):
+        writer, *others = *await start(cluster), await cluster.add("c")
+        file = await SyncedFile(writer, "frames").begin(APPEND)
+        await file.sync()
+        await cluster.sleep(10)
+        locations, ino = writer.parts.cluster.replicas.locations, (await writer.stat(file.path)).ino
+        await writer.worker.call(locations.look_up, [ino])
+        other, holder = sorted(others, key=lambda node: node.name in locations.live(ino))
+        holder.kill()
+        await cluster.sleep(LEASE_S / 2)
+        await file.write(1000)
+        await file.sync()
         await lose(cluster, writer)
         assert await file.is_on(other)
 

@@ -2,7 +2,7 @@
 
 call                       plain lane                         passthrough
 write                      WRITE                              nothing; a new mtime
-write with O_SYNC          WRITE; with O_RDWR also FSYNC      nothing; a new mtime
+write with O_SYNC          WRITE; FSYNC unless in direct I/O  nothing; a new mtime
 store through a mapping    WRITE at the next sync or close    nothing
 msync                      FSYNC                              nothing
 """
@@ -79,7 +79,7 @@ class Descriptors:
             self._vfs.arena.touch(fh & FH_INO_MASK)
             return
         await self._send_write(fh, offset, data, is_mapped=False)
-        if flags & os.O_DSYNC and flags & os.O_RDWR:
+        if flags & os.O_DSYNC and self._session._access_of(fh, flags & os.O_ACCMODE) == os.O_RDWR:
             await self.fsync(fd)
 
     async def _send_write(self, fh: int, offset: int, data: bytes, *, is_mapped: bool) -> None:
