@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from fs.metadata.object_table import ObjectTable, StoredObject
-from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, as_directory
+from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, as_directory
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import is_plain
+from fs.storage.directory.crossed_updates import HEAD_BYTES
+from fs.storage.directory.shared_logs import is_mixed
 from fs.storage.directory.updated_files import (
-    HEAD_BYTES,
     LOCK,
+    RECENT_S,
     SHARED_MEMORY,
     SUFFIXES,
     UpdatedFile,
@@ -24,6 +26,7 @@ from fs.storage.directory.updated_files import (
     fingerprint,
 )
 from fs.storage.object_metadata import is_symlink, parse_metadata
+from fs.storage.ownership import is_shared
 
 LOCK_TRIES, LOCK_POLL_S = 20, 0.1  # the owner of a lock may only be reading
 _SQLITE = b"SQLite format 3\0"
@@ -78,6 +81,21 @@ class UpdateCheck:
                 time.sleep(LOCK_POLL_S)
             updates.fork(file.key)
             yield
+
+    def send_watched(self, key: str, send: Callable[[], str]) -> str:
+        """Calls *send*. Beside another job, it then watches for a transaction that no lock has shown."""
+        file, updates = self._file, self._updates
+        if key == file.key and (
+            is_shared(self._store) or updates.has_other_job(time.time() - RECENT_S)
+        ):
+            return updates.crossed.upload(key, send, self._is_foreign, is_edited=file.is_certain)
+        return send()
+
+    def _is_foreign(self, etag: str) -> bool:
+        with contextlib.suppress(StoreError):
+            now = self._store.head(self._file.key).etag
+            return now != etag and not is_mixed(etag) and (is_plain(now) or is_shared(self._store))
+        return False
 
     def _head(self, key: str) -> ObjectInfo | None:
         try:

@@ -168,15 +168,18 @@ class GuardedChange:
             return self._send(store, request, partial(updates.fork, key) if yields else None)
         is_commit = self._is_saved or (self._deletes and key != file.key)
         if not (is_commit and updates.counts(file, self._old.mtime_ns if self._old else 0)):
+            updates.crossed.before_change(key)
             return self._send(store, request)
         check = UpdateCheck(store, updates, file, self._parts)
         if self._old and self._is_in_place and check.is_unchanged(*self._known[-1]):
             return self._old.etag  # if the file has changed, this ETag makes the mount follow
         is_empty = key == file.key and not self._known[-1].record.size  # it may be a lock
         file.has_commits |= not is_empty
+        updates.crossed.before_change(key)
         with check.alone_or_forked():
             try:
-                etag = self._send(store, request, partial(updates.fork, file.key))
+                send = partial(self._send, store, request, partial(updates.fork, file.key))
+                etag = send() if is_empty else check.send_watched(key, send)
             finally:
                 if (fork := updates.fork_of(file.key)) and not is_empty:
                     self.collisions.append(Collision(file.key, FORKED, fork))

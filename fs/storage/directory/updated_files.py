@@ -16,7 +16,6 @@ import contextlib
 import errno
 import fcntl
 import os
-import secrets
 import struct
 import threading
 import time
@@ -30,7 +29,12 @@ from fs.storage.base import HIDDEN, ObjectInfo
 from fs.storage.checksums import Digests
 from fs.storage.directory.appending import has_checksums
 from fs.storage.directory.attributes import is_plain
-from fs.storage.directory.outside_changes import NAME_BYTES
+from fs.storage.directory.crossed_updates import (
+    HEAD_BYTES,
+    TRANSACTION_S,
+    CrossedUpdates,
+    conflict_name,
+)
 from fs.storage.directory.tree import Tree, descriptor, last_name
 
 SHARED_MEMORY, LOCK = "-shm", ".lock"
@@ -38,9 +42,7 @@ SUFFIXES = ("", "-journal", "-wal", ".wal", SHARED_MEMORY, LOCK)
 # Notes in the hidden folder: of a job that runs without the mount, and of the end of one.
 BARE_NOTE, BARE_END_NOTE = "bare.", "bare-end-"
 RECENT_S = 60.0  # the mount may not have followed a change of this age
-TRANSACTION_S = 5.0  # from a read to the change that builds on it
 MAX_FILES = 16_384
-HEAD_BYTES = 1 << 20
 _WHOLE_FILE = struct.Struct("h30x")  # struct flock
 
 
@@ -71,6 +73,7 @@ class UpdatedFiles:
     """The files in *tree* that a job updates. A file that cannot be read gives no evidence."""
 
     def __init__(self, tree: Tree) -> None:
+        self.crossed = CrossedUpdates(tree, self.fork)
         self._tree = tree
         self._files: OrderedDict[str, UpdatedFile] = OrderedDict()
 
@@ -95,7 +98,7 @@ class UpdatedFiles:
         return key in self._files and self._files[key].has_commits
 
     def fork(self, key: str) -> None:
-        name = b".%s.conflict-%s" % (last_name(key)[:NAME_BYTES], secrets.token_hex(8).encode())
+        name = conflict_name(key)
         for suffix in set(SUFFIXES) - {LOCK}:
             self._tree.forks.setdefault(key + suffix, name + suffix.encode())
 

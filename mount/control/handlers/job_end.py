@@ -8,7 +8,8 @@ from __future__ import annotations
 import trio
 
 from fs.storage.directory.updated_files import updates_of
-from fs.upload.collisions import SHARING_REMEDY, lost_updates
+from fs.threads import run_in_thread
+from fs.upload.collisions import DISPLACED, FORKED, SHARING_REMEDY, Collision, lost_updates
 from mount.control.handlers.drain import upload_until
 from mount.node.job import Job
 from mount.node.node import Node
@@ -22,9 +23,13 @@ HURRY_S = 2.0  # without a cluster, a request ends the delays of rules for this 
 async def _conflicts(node: Node) -> list[UnsavedReport]:
     if (updates := updates_of(node.store)) is None:
         return []
+    crossed = [
+        Collision(one.key, FORKED if one.is_own else DISPLACED, one.kept, one.at_s)
+        for one in await run_in_thread(updates.crossed.wait_found, abandon_on_cancel=True)
+    ]
     reports = [
         UnsavedReport(one.key, 0, int(one.at_s * 1e9), "conflict", one.text())
-        for one in lost_updates(node.core.index, updates.has_commits)
+        for one in (*lost_updates(node.core.index, updates.has_commits), *crossed)
     ]
     for info in await node.store_looks.shared_databases() if node.store_looks else ():
         text = (

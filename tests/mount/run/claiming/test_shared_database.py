@@ -248,3 +248,31 @@ os.symlink("job", "journal.lock"); stored(); os.unlink("journal.lock")"""
     site.flag("again")
     failure_of(tasks)
     assert os.readlink(lock) == "other"
+
+
+@long
+def test_transactions_that_cross_an_upload_keep_both_versions(site):
+    """The other job takes no lock that an upload knows. It reads before the upload, and writes right after it."""
+    names = "rewritten", "renamed", "open", "extended", "alone"
+    bare(site.store, f"echo first | tee {' '.join(names)}")
+    update = f"""
+pause("ready", "go")
+for name in {names}:
+    text = open(name).read()
+    with open(name, "w") as file: file.write("job\\n" + text)"""
+    owner = srun(site, 1, "a", python(site, update))
+    owner[0].until_printed("ready")
+    script = """exec 5>> open; echo ready
+        stored() { until grep -q job $1; do sleep 0.05; done; sleep 0.5; }
+        (stored rewritten; echo other > rewritten) & (stored renamed; echo other > new; mv new renamed) &
+        (stored open; echo other >&5) & (stored extended; echo other >> extended) & wait"""
+    (other,) = srun(site, 2, "b", script)
+    other.until_printed("ready")
+    site.flag("go")
+    other.succeeds()
+    output = failure_of(owner)
+    for path in map(site.store.joinpath, names[:2]):
+        assert (path.read_text(), fork_of(path).read_text()) == ("other\n", "job\nfirst\n")
+        assert fork_of(path).name in output
+    assert bare(site.store, "cat open .open.conflict-*") == "job\nfirst\nfirst\nother\n"
+    assert "conflict: extended" not in output and "conflict: alone" not in output
