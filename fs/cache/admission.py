@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import shutil
 import time
 from collections import Counter
@@ -41,6 +42,7 @@ from fs.cache.options import CacheOwner
 from fs.cache.shortages import Outcome, Shortages
 from fs.cache.spill import Spiller
 from fs.cache.steady_sizes import SteadySizes
+from fs.checkpoints.names import is_log
 from fs.metadata.paths import ObjectKeys
 from fs.types import BLOCK_BYTES
 
@@ -184,6 +186,9 @@ class Admission:
     def why_plain(self, ino: int) -> PlainReason | None:
         """Returns why the kernel may not write to a file directly, or None if it may. Such writes cannot be delayed."""
         writer = self._writers.get(ino)
+        may_map = self._open_files.writer_flags(ino) & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
+        if writer is not None and may_map and is_log(writer.path):
+            return "readable_log"  # no checksums look for the msync(2) of a log
         if writer is None or writer.uses_passthrough:
             return None
         if (writer.may_outgrow or writer.is_on_disk) and self._arena.overflow is None:

@@ -8,7 +8,14 @@ from typing import Literal, TypedDict
 
 # `ckptfs status --json` shows these names
 PlainReason = Literal[
-    "unknown_size", "no_space", "disk", "memory_limit", "edited", "already_open", "no_passthrough"
+    "unknown_size",
+    "no_space",
+    "disk",
+    "memory_limit",
+    "edited",
+    "readable_log",
+    "already_open",
+    "no_passthrough",
 ]
 
 

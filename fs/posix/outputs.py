@@ -57,6 +57,7 @@ class Conduct(NamedTuple):
     busy_s: float = 0.0  # from its first change to its last
     rest_s: float = 0.0  # since its last change
     is_synced: bool = False
+    is_rewound: bool = False  # they have long been emptying and filling it without a close
 
 
 def is_part_of_save(key: str) -> bool:
@@ -66,6 +67,11 @@ def is_part_of_save(key: str) -> bool:
 def is_output(file: Conduct) -> bool:
     """Returns whether a file that has changed is known to be no part of a running save."""
     patience_s, is_part = PATIENCE_NS / 1e9, is_part_of_save(file.key)
+    if file.is_rewound and file.shape is not Shape.UNSEALED:
+        is_full = file.size == file.replaced_bytes or file.size < TEXT_BYTES
+        rests = file.rest_s >= (REST_S if file.size > file.replaced_bytes else SLOW_SAVE_S)
+        if is_full or rests or file.shape in (Shape.WHOLE, Shape.SEALED):
+            return True  # seek(0), truncate(), json.dump() and flush() for each step
     if file.shape in (Shape.SEALED, Shape.UNSEALED):
         return file.busy_s >= patience_s and not file.replaced_bytes
     if file.busy_s >= patience_s or (file.shape is Shape.DATABASE and not is_part):

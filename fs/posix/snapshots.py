@@ -172,12 +172,14 @@ class OpenSnapshots:
     async def _belongs_into_cut(self, attr: Attr) -> bool:
         ino, open_files, written = attr.ino, self._open_files, self._written
         key, file = written.key_of(ino), written.look_at(attr)
+        if file.rewound_s < math.inf and ino not in open_files.logs:
+            await written.review(attr)  # it may be whole only between two polls
         if not key or ino in open_files.shared_memory or self._is_rewritten(attr):
             return False
         usage, is_small = usage_of(self._index, ino), file.stamp.size <= COPY_BYTES
         if ino in open_files.logs:
             return FileUse.SYNCED in usage
-        if FileUse.OUTPUT not in usage and is_part_of_save(key):
+        if is_part_of_save(key) and not usage & (FileUse.OUTPUT | FileUse.SYNCED):
             return False
         if FileUse.SYNCED in usage or (FileUse.OUTPUT in usage and is_small):
             return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 from typing import Protocol
 
@@ -145,19 +146,28 @@ class UnclosedFiles:
                 with contextlib.suppress(OSError):
                     outputs.update([ino] if await self._written.review(attr) else ())
             if self._open_files.has_unsaved_bytes(attr):
-                changed.append((attr.ino, attr.version))
+                changed.append(self._last_version(attr))
         self._due_s = {key: self._due_s.get(key, now_s + after_s) for key in changed}
         for (ino, version), due_s in list(self._due_s.items()):
             current = self._index.attr(ino)
-            if current is None or current.version != version or (after_s and now_s < due_s):
+            if current is None or (after_s and now_s < due_s):
+                continue
+            if not self._open_files.has_writers(ino) or self._last_version(current) != (
+                ino,
+                version,
+            ):
                 continue
             is_output = self.is_log(ino) if ino in logs else ino in outputs and current.nlink > 0
-            if is_output and self._open_files.has_writers(ino):
+            if is_output:
                 self._due_s.pop((ino, version), None)
                 try:
                     await self._handles.flush_open(ino)
                 except OSError as error:
                     log.warning("cannot record new bytes of inode %d, will retry: %s", ino, error)
+
+    def _last_version(self, attr: Attr) -> tuple[int, int]:
+        """The empty versions of a file that is rewound for each step save nothing, so they count as one."""
+        return attr.ino, 0 if self._written.of(attr).rewound_s < math.inf else attr.version
 
     def unstored_bytes(self, objects: ObjectTable) -> int:
         """Returns how many bytes of open files the store may lack. A file that is edited in place counts in full."""

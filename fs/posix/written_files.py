@@ -26,7 +26,17 @@ from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import database_of
 from fs.metadata.usage import USAGE_XATTR, FileUse, usage_of
-from fs.posix.outputs import FLUSH_S, REST_S, Conduct, Shape, is_output, is_part_of_save, shape_of
+from fs.posix.outputs import (
+    FLUSH_S,
+    REST_S,
+    SAVE_BYTES_PER_S,
+    SLOW_SAVE_S,
+    Conduct,
+    Shape,
+    is_output,
+    is_part_of_save,
+    shape_of,
+)
 from fs.storage.checksums import digest, hash_file
 from fs.threads import run_in_thread
 from fs.types import Attr, Op
@@ -46,6 +56,7 @@ class WrittenFile:
     versions: int = 0
     first_s: float = math.inf
     changed_s: float = math.inf
+    rewound_s: float = math.inf  # since then, its writer empties it in place of a close
     is_emptied: bool = False  # and has had no version since
     is_edited: bool = False
     has_new_edit: bool = False  # since its last snapshot
@@ -90,6 +101,8 @@ class WrittenFiles:
     def note_open(self, attr: Attr) -> None:
         """Notes a writer, before the open files count it. A file that grows with each open keeps its history."""
         before, stamp = self._files.get(attr.ino), Stamp(attr.size, attr.mtime_ns)
+        if before is not None:
+            before.rewound_s = math.inf
         if self._open_files.count_writers(attr.ino):
             return
         if before is None or before.stamp != stamp or attr.size <= before.kept_bytes:
@@ -112,8 +125,13 @@ class WrittenFiles:
         """Notes that a file is about to be truncated to no bytes."""
         if (file := self._files.get(before.ino)) is not None:
             replaced_bytes = max(before.size, file.replaced_bytes)
+            if self._open_files.has_writers(before.ino) and not file.versions:
+                file.rewound_s = min(file.rewound_s, self.look_at(before).first_s)
             self._files[before.ino] = WrittenFile(
-                Stamp(0, 0), replaced_bytes=replaced_bytes, is_emptied=True
+                Stamp(0, 0),
+                replaced_bytes=replaced_bytes,
+                rewound_s=file.rewound_s,
+                is_emptied=True,
             )
 
     def note_sized(self, ino: int) -> None:
@@ -137,6 +155,7 @@ class WrittenFiles:
             return
         file, is_log_file = self.look_at(attr), attr.ino in open_files.logs
         may_be_mapped = (file.is_sized or file.kept_bytes > 0) and self.may_have_stores(attr.ino)
+        may_be_mapped = may_be_mapped and not is_part_of_save(self.key_of(attr.ino))
         if is_sync and open_files.may_hide_stores(attr.ino):
             _note_change(file)
         if file.is_emptied:
@@ -183,7 +202,9 @@ class WrittenFiles:
         if now_s > file.hashed_s + max(FLUSH_S, attr.size / HASHED_BYTES_PER_S):
             await self.find_stores(attr)
         is_array = file.is_sized or self._open_files.was_mapped(attr.ino)
-        if is_array and self.may_have_stores(attr.ino):
+        if not self.may_have_stores(attr.ino):
+            await self._review_part(attr)
+        elif is_array and not is_part_of_save(self.key_of(attr.ino)):
             await self.note_synced(attr.ino)
         was_output = FileUse.OUTPUT in usage_of(self._index, attr.ino) and not file.is_emptied
         if is_known := was_output or await self._is_output(attr):
@@ -193,6 +214,17 @@ class WrittenFiles:
         usage = usage_of(self._index, attr.ino) & ~FileUse.OUTPUT
         await self._record(attr.ino, usage | FileUse.OUTPUT if is_known else usage)
         return is_known
+
+    async def _review_part(self, attr: Attr) -> None:
+        """Counts features_epoch3.dat as synced if it may be mapped, and lacks the pace and the format of a save."""
+        file, now_s = self.of(attr), trio.current_time()
+        save_s = min(SLOW_SAVE_S, file.stamp.size / SAVE_BYTES_PER_S)
+        since_s = file.first_s if file.is_sized else file.changed_s
+        is_slow = now_s >= since_s + save_s or (file.kept_bytes and since_s == math.inf)
+        if not (is_slow and self._open_files.may_hide_stores(attr.ino)):
+            return
+        if await self.shape_of(attr) not in (Shape.SEALED, Shape.UNSEALED):
+            await self._record(attr.ino, usage_of(self._index, attr.ino) | FileUse.SYNCED)
 
     async def note_synced(self, ino: int) -> None:
         """Notes that a program can sync a file unseen."""
@@ -217,10 +249,11 @@ class WrittenFiles:
         conduct = Conduct(
             key, file.stamp.size, Shape.DATABASE, file.kept_bytes, file.replaced_bytes,
             file.versions, file.changed_s - file.first_s, rest_s,
+            is_rewound=file.first_s >= file.rewound_s + FLUSH_S,
         )  # fmt: skip
         if database_of(os.fsencode(key)) or is_log(key):
             return is_output(conduct)
-        if not file.versions and conduct.busy_s + rest_s < FLUSH_S:
+        if not (file.versions or conduct.is_rewound) and conduct.busy_s + rest_s < FLUSH_S:
             return False
         is_synced = FileUse.SYNCED in usage_of(self._index, attr.ino) and bool(
             file.versions or self._open_files.writer_flags(attr.ino) & os.O_DSYNC
@@ -273,8 +306,10 @@ class WrittenFiles:
         return not file.is_edited
 
     def may_have_stores(self, ino: int) -> bool:
-        """Returns whether a mapping may change and sync a file unseen. A mapped checkpoint waits for its close."""
-        return self._open_files.may_hide_stores(ino) and not is_part_of_save(self.key_of(ino))
+        """Returns whether a mapping may change and sync a file unseen. `review` tells that for a part of a save."""
+        return self._open_files.may_hide_stores(ino) and (
+            FileUse.SYNCED in usage_of(self._index, ino) or not is_part_of_save(self.key_of(ino))
+        )
 
     async def find_stores(self, attr: Attr) -> None:
         """Notes a change if a mapping has made one. Raises OSError."""
@@ -300,6 +335,7 @@ class WrittenFiles:
                 _note_change(file)
                 file.checksum, file.is_edited = digests.whole, True
                 file.is_emptied &= not file.is_sized  # as after an fsync
+                file.versions += 1
                 await self.note_synced(attr.ino)
 
 

@@ -210,7 +210,8 @@ class Cuts:
         if now_s < deadline_s:
             next_s = now_s + LOOK_S if signs.writing else until_s
             return CutChoice(max(min(next_s, deadline_s) - now_s, MIN_WAIT_S))
-        if signs.writing and deadline_s - unit.since_s > LAST_SAVE_S and not unit.is_warned:
+        is_long = deadline_s - unit.since_s > max(LAST_SAVE_S, unit.settle_s)
+        if signs.writing and is_long and not unit.is_warned:
             unit.is_warned = True
             log.warning(
                 "%s: its writers do not pause together, so the store can show parts of several saves; "
@@ -301,10 +302,12 @@ class Cuts:
         if awaited:
             return LAST_SAVE_S
         changes = self._differences.units.get(signs.unit, {})
-        if not all(map(is_plain_log, filter(None, map(changes.get, self._differences.outputs)))):
-            # outputs wait too; a forced cut leaves out the numbered checkpoints that are running
-            is_numbered = all(self._book.group_of(one.key) for one in signs.writing)
-            return self._book.settle_ns / 1e9 * (0.75 if signs.writing and is_numbered else 2)
+        outputs = filter(None, map(changes.get, self._differences.outputs))
+        has_outputs = not all(map(is_plain_log, outputs))
+        others_wait = has_outputs or signs.has_small_files_beside()
+        if signs.writing and others_wait and not signs.replaces_weights():
+            return 0.75 * self._book.settle_ns / 1e9  # a forced cut leaves out the running save
+        has_target |= has_outputs
         return (2 * self._book.settle_ns if has_target or not signs.series else PATIENCE_NS) / 1e9
 
 

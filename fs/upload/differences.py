@@ -84,7 +84,8 @@ class Difference(NamedTuple):
     @property
     def group(self) -> str:
         """The name of the checkpoint, which is uploaded as a whole or not at all, or the key of a single file."""
-        return self.checkpoint or self.key
+        goes_on = self.new is not None and FileUse.OUTPUT in self.new.usage
+        return self.checkpoint if self.checkpoint and not goes_on else self.key
 
     @property
     def is_recorded(self) -> bool:

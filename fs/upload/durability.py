@@ -22,9 +22,9 @@ from fs.storage.retry import UploadProblem
 from fs.threads import SLICE_S, in_slices
 from fs.types import Attr
 from fs.upload.context import TransferContext
+from fs.upload.cut_order import BEING_WRITTEN
 from fs.upload.differences import Difference
 from fs.upload.publisher import Publisher, UploadProgress
-from fs.upload.staging import BEING_WRITTEN
 
 # states of a file, as users see them
 WRITING, LOCAL, UPLOADING, HELD, SKIPPED = "writing", "local", "uploading", "held", "skipped"

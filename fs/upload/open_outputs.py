@@ -118,14 +118,27 @@ class OpenOutputs:
         return (one for one in large if one.key in open_keys and not is_log(one.key))
 
     def may_go_alone(self, found: Difference) -> bool:
-        """Returns whether an output is due, and is neither a journal nor a database that has one."""
+        """Returns whether an output is due, and depends on no other file, as a database does on its journal."""
         key, transfer = os.fsencode(found.key), self.transfer
         journals = map(os.fsdecode, sidecars_of(key))
         if any(transfer.paths.find(one) or transfer.objects.get(one) for one in journals):
             return False
+        if any(self._may_have_synced(one.key, found) for one in self._site.writers()):
+            return False
         is_free = found.key not in self.in_rounds.get(found.unit, ())
         is_appended = self.writer.append_offset(found.key, _attr(found)) is not None
         return (is_free or is_appended) and not database_of(key) and self.is_due(found)
+
+    def _may_have_synced(self, key: str, alone: Difference) -> bool:
+        """Returns whether another open file may have synced bytes that no version shows."""
+        attr, open_files = self.transfer.paths.find(key), self.transfer.open_files
+        if attr is None or key == alone.key or attr.uid != _attr(alone).uid:
+            return False
+        is_unseen = open_files.writer_flags(attr.ino) & os.O_DSYNC or open_files.may_hide_stores(
+            attr.ino
+        )
+        is_synced = FileUse.SYNCED in usage_of(self.transfer.index, attr.ino)
+        return is_synced and bool(is_unseen or not open_files.has_writers(attr.ino))
 
     def wait_s(self, unit: str, has_save: Callable[[], bool]) -> float:
         """Returns how long the writers of a unit are left alone."""
@@ -159,9 +172,12 @@ class OpenOutputs:
         if not is_log(key) and not is_part_of_save(key):
             return not is_aside(key)
         attr = self.transfer.paths.find(key)
-        # another node has not published it yet, and may have opened it with O_SYNC
-        usage = FileUse.SYNCED if attr is None else usage_of(self.transfer.index, attr.ino)
-        return FileUse.OUTPUT in usage or (is_log(key) and FileUse.SYNCED in usage)
+        if (
+            attr is None
+        ):  # another node has not published it yet, and may have opened it with O_SYNC
+            return True
+        usage = usage_of(self.transfer.index, attr.ino)
+        return bool(usage & (FileUse.OUTPUT | FileUse.SYNCED))
 
     def needs_snapshot(self, found: Difference) -> bool:
         is_output = found.new is not None and FileUse.OUTPUT in found.new.usage
@@ -296,10 +312,10 @@ class CutSnapshots:
             version=snapshot.version, size=snapshot.size, mtime_ns=snapshot.mtime_ns
         )
         # its bytes are newer than the other changes of the cut, which may rely on them
-        new = found.new._replace(
-            attr=attr, usage=FileUse.OUTPUT | FileUse.SYNCED | FileUse.STEPWISE
-        )
-        return found._replace(new=new, number=RECORDED)
+        usage = FileUse.SYNCED | FileUse.STEPWISE
+        if not found.checkpoint or FileUse.OUTPUT in usage_of(self._transfer.index, attr.ino):
+            usage |= FileUse.OUTPUT  # else it stays with its checkpoint
+        return found._replace(new=found.new._replace(attr=attr, usage=usage), number=RECORDED)
 
     async def _on_each(
         self, sources: Collection[SnapshotSource], step: Callable[[SnapshotSource], Awaitable[None]]

@@ -40,13 +40,14 @@ from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import in_slices, run_in_thread
 from fs.upload.context import SnapshotOutdated
+from fs.upload.cut_order import BEING_WRITTEN, LOST
 from fs.upload.cuts import SAMPLES, CutChoice
 from fs.upload.differences import Difference, Version
 from fs.upload.displacer import Displacer
 from fs.upload.object_writer import MAX_APPEND_BYTES, Check
 from fs.upload.plan import PathSet, Plan, is_private_directory, make_plan
 from fs.upload.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
-from fs.upload.staging import BEING_WRITTEN, LOOK_S, LOST, RETRY_S, RoundOwner, Staging
+from fs.upload.staging import LOOK_S, RETRY_S, RoundOwner, Staging
 from fs.upload.switch import Switch
 
 BUSY_LOOK_S = 0.1  # between two looks at a save of many files, which shares the event loop
@@ -94,7 +95,10 @@ class Round(Staging):
                 publisher.closed.add_to(changes, has_save=self._is_exact)
             if await publisher.safe.open_series(changes.values()):
                 return True
-            await self._add_targets(changes, is_forced=choice.is_forced)
+            before = dict(changes)
+            await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)
+            changes |= self._order.hidden_by_targets(before, changes, is_forced=choice.is_forced)
+            self._order.note_beside(before, publisher.claimed)
             left_out = [*publisher.claimed, *self._displacer.hold_back(changes)]
             beside = PathSet([key for key in left_out if changes.pop(key, None)])
             plan = await self._plan_and_upload_parts(changes, beside)
@@ -372,7 +376,7 @@ class Round(Staging):
         try:
             await self._put(found)
         except KeyRefused:
-            if found.key not in self._side_files or may_hold_weights(found.key, found.size):
+            if found.key not in self._order.side_files or may_hold_weights(found.key, found.size):
                 raise
             if self._named.overlaps(found.key):
                 raise

@@ -12,7 +12,7 @@ import trio
 
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import Group, is_staged
-from fs.checkpoints.records import OpenWriter, may_hold_weights
+from fs.checkpoints.records import SMALL_BYTES, OpenWriter, may_hold_weights
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
 from fs.keeper.book import KeptSeries, directory_of
 from fs.policy.rules import is_commit
@@ -77,6 +77,21 @@ class SaveSigns:
         for series in self.flawed:
             keys += itertools.islice(series.history.saves[-1].listing.files, 1)
         return filter(None, map(self._book.group_of, keys))
+
+    def has_small_files_beside(self) -> bool:
+        """Returns whether files such as progress.json wait, which are in no numbered checkpoint and no pointers."""
+        return any(
+            found.new and found.size <= SMALL_BYTES and not (found.checkpoint or found.new_names)
+            for found in self._pending
+            if not found.key.endswith("/")
+        )
+
+    def replaces_weights(self) -> bool:
+        """Returns whether a cut could mix the weights of two saves under fixed names."""
+        return any(
+            found.old and found.old.size > SMALL_BYTES and not found.checkpoint
+            for found in self._pending
+        )
 
     def are_open_files_apart(self) -> bool:
         """Returns whether only open files wait, and checkpoints that were begun after theirs."""

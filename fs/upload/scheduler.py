@@ -35,6 +35,7 @@ APPEND_INTERVAL_NS = 20 * 10**9  # users follow a log in the store
 MAX_BACKLOG = 2
 NOTE_BYTES = 1024
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
+BEING_REMOVED = UploadDecision(UploadAction.HOLD, "its checkpoint is being removed")
 KEPT = UploadDecision(UploadAction.HOLD, "it is retained, or part of the last safe checkpoint")
 
 
@@ -212,10 +213,10 @@ class Schedule:
     def decide(self, found: Difference, now_ns: int) -> UploadDecision:
         """Decides whether a difference is uploaded now."""
         numbered, group = self.place(found.key)
-        if now_ns - self.differences.removed_at_ns.get(found.checkpoint, 0) < REMOVAL_NS and (
+        if now_ns - self.differences.removed_at_ns.get(found.group, 0) < REMOVAL_NS and (
             group is not None and not found.forced and self._paths.find(group.entry) is not None
         ):
-            return UploadDecision(UploadAction.HOLD, "its checkpoint is being removed")
+            return BEING_REMOVED
         if found.new is None:
             return self._decide_deletion(found, now_ns)
         override = self.overrides.of(found.new.attr.ino)

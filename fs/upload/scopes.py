@@ -20,12 +20,10 @@ from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
 from fs.keeper.site import Site
 from fs.metadata.usage import usage_of
-from fs.posix.outputs import is_part_of_save
 from fs.recovery.writes import SECOND_NS, Kind, WriterId
 from fs.upload.context import TransferContext
 from fs.upload.cuts import Cuts
 from fs.upload.differences import TOP, Differences
-from fs.upload.synced_order import must_precede
 
 RECENT = 32  # changes of a unit, and of a process
 JOINED_S = 3600.0  # after the last save
@@ -101,11 +99,10 @@ class Scopes:
         synced = [
             (found.key, found.new.attr)
             for found in filter(None, map(differences.at, differences.synced))
-            if found.new is not None and found.unit != unit and must_precede(found)
+            if found.new is not None and found.unit != unit and found.size
         ]
         for writer in self._site.writers():  # they may sync unseen
-            is_apart = differences.unit_of(writer.key) != unit
-            if is_apart and not is_part_of_save(writer.key):
+            if differences.unit_of(writer.key) != unit:
                 attr = transfer.paths.find(writer.key)
                 may_be_mapped = attr is not None and transfer.open_files.may_hide_stores(attr.ino)
                 if attr is not None and (may_be_mapped or usage_of(transfer.index, attr.ino)):

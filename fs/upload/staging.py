@@ -33,7 +33,6 @@ from fs.errors import FsError
 from fs.keeper.book import KeptSeries
 from fs.keeper.keeper import Keeper
 from fs.metadata.object_table import StoredObject
-from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import (
     ObjectChanged,
@@ -46,6 +45,7 @@ from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr, InodeNumber
 from fs.upload.closed_versions import ClosedVersions
 from fs.upload.context import MAX_RELAYED_BYTES, SnapshotOutdated
+from fs.upload.cut_order import BEING_WRITTEN, LOST, CutOrder
 from fs.upload.cuts import Cuts
 from fs.upload.differences import Difference
 from fs.upload.followers import Followers
@@ -53,31 +53,21 @@ from fs.upload.multipart import CompletedParts, MultipartUpload
 from fs.upload.open_outputs import CutSnapshots, OpenOutputs
 from fs.upload.plan import PathSet, Plan, make_plan
 from fs.upload.running_uploads import NodeQueues, RunningUploads
-from fs.upload.save_signs import is_complete
 from fs.upload.scheduler import Schedule
 from fs.upload.scopes import Scopes
 from fs.upload.store_side import SafeStore
 from fs.upload.switch import SwitchOwner
 from fs.upload.synced_order import (
-    deletions_behind,
-    held_behind,
-    is_plain_log,
     must_precede,
-    side_files,
 )
 
 RETRY_S = 0.1
 LOOK_S = 1.0
 MAX_STAGED = 64  # files of a cut that go in parts although one request could carry them
 MAX_READ, MAX_READ_BYTES = 2000, 8 << 20  # small files of a cut that are read at once
-REWRITE_NS = 30 * 10**9  # for a synced file that was emptied to get its next contents
-SPACE_S = 3.0  # for early deletions to make room for weights
 ABANDON_AFTER_NS = 10 * 10**9
 # each pin is a descriptor; small files beyond that are read when it is their turn
 MAX_PINS = min(10_000, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
-BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
-LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the object store has its contents")
-_OPEN = UploadDecision(UploadAction.HOLD, "it is open, and is uploaded at intervals")
 _NAMES_UPLOAD = UploadDecision(UploadAction.HOLD, "it names a file that is being uploaded")
 
 
@@ -134,9 +124,7 @@ class Staging:
         self._snapshot: Mapping[str, Difference] = {}
         self._open = CutSnapshots(publisher.outputs, unit)
         self._texts: set[str] = set()  # files of other nodes that were read as pointers
-        self._missing: list[Difference] = []  # synced files that the snapshot lacks
-        self._giving_way: list[str] = []
-        self._side_files: set[str] = set()
+        self._order = CutOrder(publisher.outputs, self._open, unit)
         self._is_exact = False  # the snapshot is a cut with a new save, and was not forced
         self._running: frozenset[str] = frozenset()  # checkpoints that it leaves out
         self._staged: set[str] = set()
@@ -151,8 +139,7 @@ class Staging:
 
     def _close(self) -> None:
         self._open.close()
-        for key in self._giving_way:
-            self._transfer.caller.giving_way_s.pop(key, None)
+        self._order.close()
         self._end_sending()
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
@@ -168,22 +155,14 @@ class Staging:
         publisher, self._snapshot = self._publisher, changes
         lost = await self._read_pointers(changes)
         self._note_lost(lost)
-        held = self._with_outputs(await publisher.decide(self._unit, changes)) | lost
-        self._side_files = await run_in_thread(side_files, changes.values())
+        held = await publisher.decide(self._unit, changes)
+        held = await self._order.hold(changes, held, self._running) | lost
         async for found in in_slices(changes.values()):
-            is_new = found.is_synced and not (found.old or found.checkpoint)
-            if found.key in self._side_files or is_new:
-                self._giving_way.append(found.key)
-                is_weights = may_hold_weights(found.key, found.size)
-                self._transfer.caller.giving_way_s[found.key] = SPACE_S * is_weights
             if any(map(beside.overlaps, found.new_names)):
                 held[found.key] = _NAMES_UPLOAD
-            if found.checkpoint in self._running and not (found.forced or found.is_output):
-                held.setdefault(found.key, BEING_WRITTEN)
-        self._missing += self._unclosed_saves()
         while True:
             large_bytes = self._transfer.sizes.single_put_bytes
-            held = self._held_by_order() | held
+            held = self._order.behind_missing(changes) | held
             plan = await run_in_thread(make_plan, changes, held, large_bytes)
             lost = await self._prepare(plan.uploads)
             lost = lost or await self._stage_small(plan.uploads)
@@ -212,104 +191,12 @@ class Staging:
                 raise SnapshotOutdated  # the rest would be no cut
             held |= lost
 
-    async def _add_targets(self, changes: dict[str, Difference], *, is_forced: bool) -> None:
-        """Shows the keeper's targets as they were saved. An older version hides no synced one from later changes."""
-        publisher = self._publisher
-        keys = {*publisher.differences.synced, *publisher.outputs.in_rounds[self._unit]}
-        before, series_of, passed = dict(changes), publisher.schedule.book.series_of, set()
-        await publisher.safe.add_to(changes, self._unit, is_exact=self._is_exact)
-        for found in filter(None, map(before.get, keys | self._open.taken.keys())):
-            now, series = changes.get(found.key), series_of(found.key)
-            if found.is_output and found.key in publisher.claimed and must_precede(found):
-                self._missing.append(found)
-            if found.new is None or (now and now.new and now.new.attr == found.new.attr):
-                continue
-            if found.new_names or (now and now.new_names) or is_plain_log(found):
-                continue
-            if found.is_output or (must_precede(found) and (series is None or found.is_stepwise)):
-                changes[found.key] = found
-            elif must_precede(found) and series and (not is_forced or is_complete(series)):
-                passed.add(series)  # all files of its newer save go, not only the synced ones
-        for key, found in before.items() if passed else ():
-            if not found.checkpoint and series_of(key) in passed:
-                changes[key] = found
-
-    def _unclosed_saves(self) -> list[Difference]:
-        """Returns the open files of those running checkpoints that lack nothing but a close."""
-        by_name: dict[str, list[Difference | None]] = {}
-        for key in self._publisher.outputs.open_keys() if self._running else ():
-            if (group := self._publisher.schedule.place(key)[1]) and group.name in self._running:
-                by_name.setdefault(group.name, []).append(self._snapshot.get(key))
-        early_ns = self._transfer.now_ns() - 2 * REWRITE_NS
-        return [
-            found
-            for files in by_name.values()
-            if all(one and one.is_synced and one.since_ns > early_ns for one in files)
-            for found in files
-            if found and not found.is_output
-        ]
-
-    def _with_outputs(self, held: dict[str, UploadDecision]) -> dict[str, UploadDecision]:
-        """Lets the outputs go with any other change, and alone only at their intervals."""
-        outputs, changes, taken = self._publisher.outputs, self._snapshot, self._open.taken
-        keys = outputs.in_rounds.get(self._unit, set())
-        if not (files := list(filter(None, map(changes.get, keys)))):
-            return held
-        apart = {found.key for found in outputs.bulky()} - taken.keys()
-        open_keys = outputs.open_keys()
-        for found in files:
-            is_open = found.key in open_keys and not is_log(found.key)
-            if found.key in apart or (is_open and not outputs.is_due(found)):
-                held.setdefault(found.key, _OPEN)
-        if all(key in held or (is_log(key) and not taken) for key in changes):
-            return held
-        for found in files:
-            is_delayed = found.key in held and held[found.key].action is UploadAction.HOLD
-            rule = self._publisher.schedule.policy.rule_for(found.key)
-            is_cheap = self._is_directory and rule.persist.mode is PersistMode.ALWAYS
-            is_wanted = found.is_synced or found.key in taken or is_cheap
-            is_wanted &= found.key not in apart
-            if is_delayed and is_wanted and not self._transfer.caller.refusal(found.key):
-                del held[found.key]
-        return held
-
     def _note_lost(self, lost: Mapping[str, UploadDecision]) -> None:
-        """Raises SnapshotOutdated if a synced file or an output was lost that the next round can keep."""
-        can_keep = False
-        for key, why in lost.items():
-            found, now = self._snapshot[key], self._transfer.paths.find(key)
-            is_emptied = found.is_synced and not (found.size or found.checkpoint)
-            if is_emptied and self._transfer.now_ns() < found.since_ns + REWRITE_NS:
-                self._missing.append(found)
-            if found.new is None or not (must_precede(found) or key in self._open.taken):
-                continue
-            has_gone_on = now is None or now.version != found.new.attr.version
-            if why is BEING_WRITTEN or (why is LOST and has_gone_on):
-                is_snapshot = key in self._open.taken
-                can_keep |= self._publisher.outputs.note_lost(key, is_snapshot=is_snapshot)
-                self._missing += [found] if must_precede(found) else []
-        if can_keep:
+        """Raises SnapshotOutdated if the next round can keep a file that this one has lost."""
+        if self._order.note_lost(self._snapshot, lost):
             while self._uploads:
                 self._publisher.uploads.pass_on(self._uploads.popitem()[1])
             raise SnapshotOutdated
-
-    def _held_by_order(self) -> dict[str, UploadDecision]:
-        changes, caller = self._snapshot, self._transfer.caller
-        refused = [
-            changes[key] for key in caller.troubles if key in changes and caller.refusal(key)
-        ]
-        held: dict[str, UploadDecision] = {}
-        needed = (found for found in refused if found.key not in self._side_files)
-        missing = [*self._missing, *filter(must_precede, needed)]
-        missing.sort(key=lambda found: -found.since_ns)
-        for first in {found.new.attr.uid: found for found in missing if found.new}.values():
-            held |= held_behind(first, changes.values())
-        if unfit := [one for one in refused if one.size and one.key in self._side_files]:
-            has_name = self._transfer.paths.keys
-            gone = (one for one in changes.values() if one.old and not one.new)
-            deleted = (one for one in gone if one.old and not has_name(one.old.ino))
-            held |= deletions_behind(min(unfit, key=lambda found: found.since_ns), deleted)
-        return held
 
     def _has_gone_on(self, key: str) -> bool:
         """Returns whether the job has changed a file of its save since the snapshot."""

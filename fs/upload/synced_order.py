@@ -8,10 +8,10 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Container, Iterable
 
 from fs.checkpoints.completeness import role_of
-from fs.checkpoints.names import has_weights_suffix, is_log, recognise
+from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.upload.differences import Difference
@@ -21,7 +21,7 @@ _FOR_PEOPLE = ".png", ".jpg", ".jpeg", ".gif", ".svg", ".pdf", ".html", ".mp4"
 
 def must_precede(found: Difference) -> bool:
     """Returns whether later changes may rely on a file. A checkpoint is ordered by its pointers."""
-    goes_on = found.is_output or (found.is_stepwise and recognise(found.key) is None)
+    goes_on = found.is_output or found.is_stepwise
     return found.is_synced and found.size > 0 and (goes_on or not found.checkpoint)
 
 
@@ -72,6 +72,25 @@ def held_behind(missing: Difference, changes: Iterable[Difference]) -> dict[str,
             if must_precede(found):  # earlier changes may rely on its earlier bytes
                 since_ns = min(since_ns, found.since_ns)
     return held
+
+
+def needed_checkpoints(
+    changes: Collection[Difference], changing: Container[str], held: Container[str]
+) -> set[str]:
+    """Returns the *changing* checkpoints with a synced file that another change would pass."""
+    passing = [
+        found
+        for found in changes
+        if not (found.group in changing or found.key in held or is_plain_log(found))
+        if not (found.key.endswith("/") or found.key.startswith(SPARE))
+        if found.new is not None or not found.checkpoint
+    ]
+    if not passing:
+        return set()
+    last_ns = max(map(_changed_ns, passing))
+    # Any earlier change counts: a synced file may have taken the place of another one since.
+    begun = {one.group for one in changes if one.since_ns <= last_ns or one.is_stepwise}
+    return begun & {one.group for one in changes if one.is_synced and one.group in changing}
 
 
 def _changed_ns(found: Difference) -> int:

@@ -3,17 +3,13 @@
 import pytest
 
 from tests.cluster.ordinary.limits import faults_among
-from tests.cluster.ordinary.programs import Program
+from tests.cluster.ordinary.programs import SAVE_LIKE_SEEDS, Program
 from tests.cluster.ordinary.simulated import Circumstances, simulate
 
 pytestmark = pytest.mark.slow
 
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
 FAULTS = {
-    163: "while a background save stays open, other files wait for twice settle_s",
-    349: "while a background save stays open, other files wait for twice settle_s",
-    445: "passthrough hides the msync of a file named like a log",
-    355: "an older save is stored without a synced file whose successor must wait",
     395: "a new mount takes back an edited file of an earlier job with its checkpoint",
     407: "in a switch, a new directory passes a synced output in another new one",
     435: "a switch ends without the edit in place of a file that is named like a log",
@@ -27,7 +23,9 @@ def case(seed):
     return pytest.param(seed, marks=marks)
 
 
-@pytest.mark.parametrize("seed", list(map(case, range(450))))
+@pytest.mark.parametrize(
+    "seed", list(map(case, [*range(450), *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)]))
+)
 def test_synced_bytes_survive_with_any_later_change(seed):
     assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))
 

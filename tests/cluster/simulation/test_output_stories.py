@@ -1,15 +1,14 @@
 """Ordinary jobs whose outputs look like saves, or whose saves look like outputs. On the virtual clock."""
 
+import json
 import os
 import pickle
 
 import pytest
 
-from fs.posix import written_files
-from replicator.fallback import pieces
 from tests.cluster.simulation.test_lost_versions import read, start
 from tests.cluster.simulation.test_open_outputs import FULL, NEW, archive, noise, play
-from tests.cluster.simulation.test_sync_order import LARGE, SLOW, SyncedFile, lose
+from tests.cluster.simulation.test_sync_order import LARGE, SLOW, lose
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
 
@@ -64,9 +63,8 @@ def test_a_rewritten_array_holds_up_no_checkpoint(tmp_path):
     play(tmp_path, story)
 
 
-@pytest.mark.parametrize("path", ["features_epoch3.dat", "features.dat.partial"])
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="a mapped part of a save waits for its close"
+@pytest.mark.parametrize(
+    "path", ["features_epoch3.dat", "features.dat.partial", "iter_7/a.npy", "rows.csv"]
 )
 def test_a_synced_array_is_stored_whatever_its_name(tmp_path, path):
     play(tmp_path, lambda job: fill_array(job, path))
@@ -138,6 +136,41 @@ def test_a_slow_numbered_save_appears_only_when_whole(tmp_path):
     play(tmp_path, story)
 
 
+@pytest.mark.parametrize("beside", ["job.log", "progress"])
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_a_stalled_save_is_stored_only_for_a_later_change(request, tmp_path, is_mapped, beside):
+    """Its synced half may be what the progress counts. A new mount still resumes from the save before."""
+
+    async def story(job):
+        for step in 1, 2:
+            for name in "a.bin", "b.bin":
+                await job.process.write_and_sync(f"step_{step}/{name}", noise(200_000))
+            await job.sleep(60)
+        await job.process.write_and_sync("step_3/a.bin", noise(200_000))
+        await job.files.open(3, "step_3/b.bin", NEW_AND_READABLE if is_mapped else NEW)
+        if is_mapped:
+            await job.files.truncate(3, 200_000)
+        await (job.files.store if is_mapped else job.files.write)(3, 0, noise(100_000))
+        await job.sleep(2)
+        await job.process.write(beside, b"half of the rows are done\n")
+        if is_mapped:  # otherwise it would show that the descriptor has leaked
+            await job.process.write("latest", b"step_3")
+        await job.sleep(150)
+        assert job.stored(beside) and not job.stored("latest")
+        assert (job.stored("step_3/a.bin") is not None) == (beside == "progress")
+        job.node.power_off()
+        node = await job.cluster.add()
+        await job.sleep(150)
+        if is_mapped and beside == "progress":
+            reason = "as without ckptfs, half of a mapped file has the size of a whole one"
+            request.applymarker(
+                pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError)
+            )
+        assert max((await node.ask("checkpoints")).whole) == "step_2"
+
+    play(tmp_path, story)
+
+
 def test_slow_saves_under_fixed_names_stay_together(tmp_path):
     async def story(job):
         for step in 1, 2, 3:
@@ -155,19 +188,23 @@ def test_slow_saves_under_fixed_names_stay_together(tmp_path):
 # flushed bytes
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="each truncation may begin a save")
-def test_a_file_that_is_rewound_for_each_step_is_stored(tmp_path):
+@pytest.mark.parametrize(
+    ("name", "step_s", "nodes"),
+    [("scores.json", 10, 1), ("scores.json", 10, 3), ("score", 0.3, 1), ("scores.csv", 2, 1)],
+)
+def test_a_file_that_is_rewound_for_each_step_is_stored(tmp_path, name, step_s, nodes):
     """The job calls seek(0), truncate(), json.dump() and flush() on one open file."""
 
     async def story(job):
-        await job.files.open(3, "scores.json", NEW)
-        for step in range(70):
+        await job.files.open(3, name, NEW)
+        for step in range(int(130 / step_s)):
             await job.files.truncate(3, 0)
             await job.files.write(3, 0, b'{"step": %d}\n' % step)
-            await job.sleep(10)
-        assert job.stored("scores.json")
+            await job.sleep(step_s)
+            stored = job.stored(name)
+            assert step - (0 if stored is None else json.loads(stored)["step"]) < 60 / step_s
 
-    play(tmp_path, story)
+    play(tmp_path, story, nodes)
 
 
 def test_one_flush_of_a_resumed_job_is_stored(tmp_path):
@@ -212,52 +249,3 @@ def test_an_unsynced_export_holds_up_no_checkpoint(tmp_path, is_extended):
         assert job.stored("latest") == b"step_2"
 
     play(tmp_path, story)
-
-
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="each change looks for an unseen msync"
-)
-def test_small_files_cost_no_reads_of_an_idle_array(tmp_path, monkeypatch):
-    sizes, hash_file = [], written_files.hash_file
-
-    def counted(fd, size):
-        sizes.append(size)
-        return hash_file(fd, size)
-
-    monkeypatch.setattr(written_files, "hash_file", counted)
-
-    async def story(job):
-        await job.begin("frames.h5", noise(LARGE), NEW_AND_READABLE)
-        await job.files.fsync(3)
-        await job.sleep(40)
-        sizes.clear()
-        for number in range(50):
-            await job.process.write(f"images/{number}.png", b"pixels")
-        assert sum(sizes) // LARGE < 10
-
-    play(tmp_path, story, nodes=3)
-
-
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="passthrough hides which bytes are new"
-)
-def test_an_fsync_reads_only_the_new_frames(monkeypatch):
-    sizes, digest = [], pieces.xxh3_64_digest
-
-    def counted(data):
-        sizes.append(len(data))
-        return digest(data)
-
-    monkeypatch.setattr(pieces, "xxh3_64_digest", counted)
-
-    async def story(cluster):
-        writer, _ = await start(cluster)
-        file = await SyncedFile(writer, "traj.xtc", has_passthrough=True).begin(NEW, 2 * LARGE)
-        for step in range(25):
-            if step == 5:
-                sizes.clear()
-            await file.write(100)
-            await file.sync()
-        assert sum(sizes) // len(file.data) < 5
-
-    run(story, has_store=True)

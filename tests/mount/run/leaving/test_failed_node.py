@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from fs.upload.staging import BEING_WRITTEN
+from fs.upload.cut_order import BEING_WRITTEN
 from mount.login.job import read_job
 from mount.protocol.answers import KeptSave, KeptSaves, UnsavedReport
 from mount.run.uploading.last_whole_save import LATE_NS, LONG_REST_S, LastUpload
