@@ -14,7 +14,6 @@ import itertools
 import stat
 import time
 from collections.abc import Collection, Iterator, Sequence
-from typing import NamedTuple
 
 import msgspec
 import trio
@@ -26,7 +25,6 @@ from fs.metadata.object_table import StoredObject
 from fs.metadata.usage import FileUse, usage_in
 from fs.recovery.writes import role_in_job
 from fs.storage.base import ObjectStore
-from fs.storage.checksums import digest
 from fs.storage.directory.attributes import PLAIN_DIRECTORY
 from fs.storage.directory.tree import parent_of
 from fs.storage.object_metadata import key_part, parse_metadata
@@ -38,11 +36,10 @@ from mount.run.restart.store_changes import (
     THREADS,
     OutsideChange,
     StoreSurvey,
+    StoreVerdict,
+    compare_ram,
     conflict_name,
     directories_of,
-    find_obstacle,
-    obstacle_text,
-    outdated_choice,
     with_retries,
 )
 from replicator import schema
@@ -56,17 +53,6 @@ from replicator.schema import StoredObjectRecord
 from replicator.uploads.bucket_import import Importer
 
 POLL_S = 0.05
-
-
-class StoreVerdict(NamedTuple):
-    """*obstacle*: why the RAM does not count, or "". *changed*: the keys to import again.
-
-    *refreshed*: new records of objects that have the same bytes under another ETag or mode.
-    """
-
-    obstacle: str
-    changed: list[str]
-    refreshed: dict[str, StoredObjectRecord]
 
 
 class _EtcdTree:
@@ -108,9 +94,6 @@ class _EtcdTree:
                 tree.objects[key] = schema.decode(StoredObjectRecord, kv.key, kv.value or b"")
         return tree
 
-    def is_synced(self, key: str) -> bool:
-        return key in self.files and FileUse.SYNCED in usage_in(self.files[key].xattrs)
-
     def is_stored(self, key: str) -> bool:
         """Returns whether a name has the contents of its recorded object."""
         file, stored = self.files.get(key), self.objects.get(key)
@@ -133,17 +116,16 @@ async def compare(etcd: Etcd, store: ObjectStore, command: Sequence[str]) -> Sto
         key for kv in intents for key in msgspec.json.decode(kv.value or b"[]", type=list[str])
     }
     return await run_in_thread(
-        with_retries, lambda: _ClusterComparison(tree, unsure, store).decide(series, command)
+        with_retries, lambda: compare_ram(_ClusterRam(tree, unsure, store), series, command)
     )
 
 
-class _ClusterComparison:
-    """*unsure*: the keys that the elected node was about to change at the kill. Raises StoreError."""
+class _ClusterRam:
+    """The OldRam in *tree*. *unsure*: the keys that were about to change at the kill. Raises StoreError."""
 
     def __init__(self, tree: _EtcdTree, unsure: set[str], store: ObjectStore) -> None:
         self._tree = tree
         self._unsure = unsure
-        self._store = store
         self._implicit = directories_of(tree.objects) - tree.objects.keys() - {""}
         rows = [StoredObject(key, 0, 0, 0, NO_ETAG, 0) for key in self._implicit]
         rows += [
@@ -156,24 +138,24 @@ class _ClusterComparison:
             if self._is_pending(key) and (file.is_dir or may_hold_weights(key, file.size)):
                 self._saved_ns.setdefault(parent_of(key), file.ctime_ns)
         unused = tree.unlisted - self._saved_ns.keys()
-        self._survey = StoreSurvey(store, rows, (*unsure, *tree.files), unused)
+        self.survey = StoreSurvey(store, rows, (*unsure, *tree.files), unused)
+        self.pending = set(filter(self._is_pending, {*tree.files, *self.survey.rows}))
+        self._without_copy = {
+            int(file.ino)
+            for key, file in tree.files.items()
+            if file.is_file and not file.holders and not tree.is_stored(key)
+        }
 
-    def decide(self, series: Collection[SeriesRecord], command: Sequence[str] = ()) -> StoreVerdict:
-        tree, survey = self._tree, self._survey
-        changes = [
-            change
-            for change in (*survey.changed(self._has_digests), *self._added())
-            if not self._is_own_change(change.key)
-        ]
-        refreshed = dict(self._refreshed())
-        changes = [change for change in changes if change.key not in refreshed]
-        pending = {key for key in {*tree.files, *survey.rows} if self._is_pending(key)}
-        key = find_obstacle(changes, pending, series, tree.is_synced) or self._moved(changes)
-        choice = outdated_choice(command, survey.rows.keys() & survey.listed, tree.files.get)
-        obstacle = obstacle_text(self._store, key) if key else choice
-        return StoreVerdict(obstacle, sorted({change.key for change in changes}), refreshed)
+    def find(self, key: str) -> Record | None:
+        return self._tree.files.get(key)
 
-    def _has_digests(self, row: StoredObject) -> bool:
+    def is_synced(self, key: str) -> bool:
+        return (file := self.find(key)) is not None and FileUse.SYNCED in usage_in(file.xattrs)
+
+    def needs_object(self, row: StoredObject) -> bool:
+        return row.ino in self._without_copy
+
+    def has_digests(self, row: StoredObject) -> bool:
         return row.key in self._tree.objects and self._tree.objects[row.key].block_bytes > 0
 
     def _is_pending(self, key: str) -> bool:
@@ -181,39 +163,34 @@ class _ClusterComparison:
         if key in tree.files:
             return not (tree.is_stored(key) or key in self._implicit)
         is_renamed = key in tree.objects and tree.objects[key].ino in tree.names
-        return is_renamed or key in self._survey.listed  # otherwise both sides have deleted it
+        return is_renamed or key in self.survey.listed  # otherwise both sides have deleted it
 
-    def _added(self) -> Iterator[OutsideChange]:
-        tree, survey = self._tree, self._survey
+    def unrecorded(self) -> Iterator[tuple[str, int]]:
+        tree, survey = self._tree, self.survey
         roles = {role_in_job(key.removesuffix("/")) for key in tree.files if self._is_pending(key)}
         for key in filter(path_of_key, survey.new_keys()):
-            if self._is_own_change(key):
-                continue
-            if (parent := parent_of(key)) and parent not in tree.files:
-                yield OutsideChange(parent)  # the job has deleted or renamed it
-            if parent not in tree.unlisted or key in tree.files:
-                yield from survey.added(key)
+            if (parent := parent_of(key)) not in tree.unlisted or key in tree.files:
+                yield key, 0
             elif parent in self._saved_ns and role_in_job(key.removesuffix("/")) in roles:
                 # etcd never had all names here, so only its time tells that step_9/ is new
-                yield from survey.added(key, self._saved_ns[parent])
+                yield key, self._saved_ns[parent]
         # step_16/ is pending, and a job without ckptfs has made it too
         for key in (
             (tree.files.keys() & survey.listed) - survey.rows.keys() - directories_of(self._unsure)
         ):
             if (info := survey.head(key)) and info.etag == PLAIN_DIRECTORY:
-                yield OutsideChange(key)
+                yield key, 0
 
-    def _is_own_change(self, key: str) -> bool:
-        """Returns whether a key shows the result of a request that etcd has not recorded."""
+    def is_own_change(self, key: str) -> bool:
         file, old = self._tree.files.get(key), self._tree.objects.get(key)
         if file is None and key not in self._unsure:
             return False
-        if key not in self._survey.listed:
+        if key not in self.survey.listed:
             if key not in self._unsure or self._tree.is_stored(key):
                 return False
             # An upload removes `.metadata` before it replaces the shards. Only a user removes last.pt.
             return file is None or old is None or not may_hold_weights(key, old.size)
-        if key.endswith("/") or (info := self._survey.head(key)) is None:
+        if key.endswith("/") or (info := self.survey.head(key)) is None:
             return False
         meta = parse_metadata(info.meta, info.size)
         if file is None or key in self._unsure:
@@ -226,32 +203,24 @@ class _ClusterComparison:
         )
         return is_same and not self._tree.is_stored(key)
 
-    def _refreshed(self) -> Iterator[tuple[str, StoredObjectRecord]]:
-        for key, info in list(self._survey.infos.items()):
+    def refreshed(self, changes: Collection[OutsideChange]) -> dict[str, StoredObjectRecord]:
+        rows = {}  # also those with a new mode, which is none of the changes
+        for key, info in list(self.survey.infos.items()):
             if info is None or not self._tree.is_stored(key):
                 continue
             file, old = self._tree.files[key], self._tree.objects[key]
             new = old
             if info.etag != old.etag and not file.is_dir:
-                answer = self._survey.read_small(key, old.size) if old.block_bytes else None
-                if answer is None or digest(answer[0]) != old.blocks:
+                same = old.block_bytes and self.survey.head_if_same(key, old.size, old.blocks)
+                if not same:
                     continue
-                new = replace(old, etag=answer[1].etag, at_ns=answer[1].modified_ns)
+                new = replace(old, etag=same.etag, at_ns=same.modified_ns)
             mode = parse_metadata(info.meta, info.size).mode
             if mode is not None and file.mode == old.mode and not stat.S_ISLNK(old.mode):
                 new = replace(new, mode=stat.S_IFMT(old.mode) | mode)
             if new != old:
-                yield key, new
-
-    def _moved(self, changes: Collection[OutsideChange]) -> str | None:
-        """Returns a changed key whose object a pending rename or link needs, because no node has a copy."""
-        tree = self._tree
-        needed = {
-            int(file.ino)
-            for key, file in tree.files.items()
-            if file.is_file and not file.holders and not tree.is_stored(key)
-        }
-        return next((key for key, old, *_ in changes if old and old.ino in needed), None)
+                rows[key] = new
+        return rows
 
 
 async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
@@ -259,7 +228,8 @@ async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
 
     Call it when all old arenas are mounted, before a node is elected and before a command starts.
     """
-    if not (verdict.changed or verdict.refreshed):
+    changed = sorted({change.key for change in verdict.changes})
+    if not (changed or verdict.refreshed):
         return
     arenas = await _await_settled(etcd)
     tree = await _EtcdTree.read(etcd)
@@ -268,11 +238,11 @@ async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
         if tree.is_stored(key) and stored.mode != tree.objects[key].mode:
             _put_inode(txn, replace(tree.files[key], mode=stored.mode), tree.names[stored.ino])
         await etcd.txn(txn)
-    for key in reversed(verdict.changed):  # a directory after its entries
+    for key in reversed(changed):  # a directory after its entries
         await _forget(etcd, tree, key, arenas)
     inos = itertools.count(await take_arena_number(etcd) << NUMBER_BITS)
     importer = Importer(etcd, store, lambda count: list(itertools.islice(inos, count)))
-    await for_each([key.removesuffix("/") for key in verdict.changed], importer.restore, THREADS)
+    await for_each([key.removesuffix("/") for key in changed], importer.restore, THREADS)
 
 
 async def _await_settled(etcd: Etcd) -> set[int]:

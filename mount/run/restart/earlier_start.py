@@ -35,14 +35,13 @@ from fs.upload.proof import KnownObject
 from mount.pending_uploads import find_pending_uploads
 from mount.run.node.start_waits import is_outage
 from mount.run.restart.store_changes import (
+    COMPARED_BYTES,
     OutsideChange,
     StoreSurvey,
+    StoreVerdict,
+    compare_ram,
     conflict_name,
-    directories_of,
-    find_obstacle,
     kind_of,
-    obstacle_text,
-    outdated_choice,
     with_retries,
 )
 from mount.system.run_dir import RunDir
@@ -64,25 +63,14 @@ def catch_up(run: RunDir, store: ObjectStore, command: Sequence[str] = ()) -> st
 def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
     uploads = find_pending_uploads(run)
     pending = {report.key for report in (uploads.unsaved + uploads.skipped if uploads else ())}
-    with _opened(run) as index:
+    with contextlib.closing(Index(run.index / "index.sqlite", check=False)) as index:
         if last_owner(store) != arena_id(index):
             return f"another job has used the {kind_of(store)} since, or it was replaced"
-        comparison = _Comparison(index, store)
-        pending = {key for key in pending if not comparison.is_deleted_by_both(key)}
-        changes = [*comparison.changed(), *comparison.added(pending)]
-        same = comparison.rewritten(changes, run.arena / DATA)
-        changes = [change for change in changes if change.key not in same]
-        obstacle = find_obstacle(changes, pending, series_in(index), comparison.is_synced)
-        if key := obstacle or comparison.moved(changes):
-            return obstacle_text(store, key)
-        if reason := comparison.outdated_choice(command):
-            return reason
-        comparison.forget(changes, pending, same.values())
-    return ""
-
-
-def _opened(run: RunDir) -> contextlib.closing[Index]:
-    return contextlib.closing(Index(run.index / "index.sqlite", check=False))
+        ram = _NodeRam(index, run.arena / DATA, pending, store)
+        verdict = compare_ram(ram, series_in(index), command)
+        if not verdict.obstacle:
+            ram.follow(verdict)
+    return verdict.obstacle
 
 
 def series_in(index: Index) -> list[SeriesRecord]:
@@ -91,16 +79,20 @@ def series_in(index: Index) -> list[SeriesRecord]:
     return [unpack(SeriesRecord, data) for key, data in rows if key not in others]
 
 
-class _Comparison:
-    """Compares the records of objects in *index* with *store*. Raises StoreError."""
+class _NodeRam:
+    """The OldRam in *index*, with its contents in *data*. Raises StoreError."""
 
-    def __init__(self, index: Index, store: ObjectStore) -> None:
+    def __init__(self, index: Index, data: Path, pending: set[str], store: ObjectStore) -> None:
         self._index = index
-        self._store = store
+        self._data = data
         self._objects = ObjectTable(index)
         self._paths = ObjectKeys(index)
         self._unsure = self._objects.unsure()
-        self._survey = StoreSurvey(store, self._objects.all(), self._unsure, self._unopened())
+        self.survey = StoreSurvey(store, self._objects.all(), self._unsure, self._unopened())
+        self.pending = {key for key in pending if not self._is_deleted_by_both(key)}
+
+    def find(self, key: str) -> Attr | None:
+        return self._paths.find(key)
 
     def _unopened(self) -> set[str]:
         """Returns the unlisted directories in which the mount has used no name."""
@@ -110,58 +102,42 @@ class _Comparison:
         prefixes = (self._paths.prefix(ino) for (ino,) in self._index.db.execute(query).fetchall())
         return {key for key in prefixes if key and not self._objects.has_entries(key)}
 
-    def _has_digests(self, row: StoredObject) -> bool:
+    def has_digests(self, row: StoredObject) -> bool:
         return self._objects.digests(row.ino, row.version) is not None
 
-    def _is_own_change(self, key: str) -> bool:
-        """Returns whether a key shows the result of a request that was running at the kill."""
+    def is_own_change(self, key: str) -> bool:
         if key not in self._unsure:
             return False
-        wanted, info = self._unsure[key], self._survey.head(key)
+        wanted, info = self._unsure[key], self.survey.head(key)
         if wanted is None or info is None:
             return wanted is None and info is None
         return KnownObject.of(self._objects, wanted).matches(info)
-
-    def outdated_choice(self, command: Sequence[str]) -> str:
-        rows = self._survey.rows.keys()
-        stored = (rows | directories_of(rows)) & self._survey.listed
-        return outdated_choice(command, stored, self._paths.find)
 
     def is_synced(self, key: str) -> bool:
         attr = self._paths.find(key)
         return attr is not None and FileUse.SYNCED in usage_of(self._index, attr.ino)
 
-    def is_deleted_by_both(self, key: str) -> bool:
+    def _is_deleted_by_both(self, key: str) -> bool:
         """Returns whether the user has done a deletion that was pending."""
-        row = self._survey.rows.get(key)
-        if row is None or key in self._survey.listed:
+        row = self.survey.rows.get(key)
+        if row is None or key in self.survey.listed:
             return False
         return self._paths.find(key) is None and not self._index.names(row.ino)
 
-    def changed(self) -> Iterator[OutsideChange]:
-        """Yields the objects that were edited, replaced or removed."""
-        changes = self._survey.changed(self._has_digests)
-        return (change for change in changes if not self._is_own_change(change.key))
-
-    def added(self, pending: Collection[str]) -> Iterator[OutsideChange]:
-        """Yields the new entries of known directories."""
+    def unrecorded(self) -> Iterator[tuple[str, int]]:
         unlisted = {ino for (ino,) in self._index.db.execute("SELECT ino FROM unlisted")}
-        survey = self._survey
+        survey = self.survey
         own = (
-            key for key, row in survey.rows.items() if not survey.is_foreign(row, self._has_digests)
+            key for key, row in survey.rows.items() if not survey.is_foreign(row, self.has_digests)
         )
-        used = set(map(parent_of, (*pending, *own)))
-        data, info = self._store.read(OWNER_KEY, OWNER_BYTES)  # this start may have released it
+        used = set(map(parent_of, (*self.pending, *own)))
+        data, info = survey.store.read(OWNER_KEY, OWNER_BYTES)  # this start may have released it
         renewed_ns = min(info.modified_ns, msgspec.json.decode(data, type=Owner).renewed_ns)
         for key in survey.new_keys():
-            parent = self._directory_of(key)
-            # The index never knew all names of an unlisted directory, so only their times tell.
-            is_unseen = parent in unlisted and self._paths.find(key) is None
-            if self._is_own_change(key) or (is_unseen and parent_of(key) not in used):
-                continue
-            if parent is None:  # the job has deleted or renamed its directory
-                yield OutsideChange(parent_of(key))
-            yield from survey.added(key, renewed_ns if is_unseen else 0)
+            if self._directory_of(key) not in unlisted or self.find(key) is not None:
+                yield key, 0
+            elif parent_of(key) in used:
+                yield key, renewed_ns  # the index never knew all names here, so only times tell
 
     def _directory_of(self, key: str) -> int | None:
         if not (prefix := parent_of(key)):
@@ -169,38 +145,32 @@ class _Comparison:
         attr = self._paths.find(prefix)
         return None if attr is None else attr.ino
 
-    def rewritten(self, changes: Collection[OutsideChange], data: Path) -> dict[str, StoredObject]:
-        """Returns new records for the small files that have the same bytes in the store and in the mount."""
+    def refreshed(self, changes: Collection[OutsideChange]) -> dict[str, StoredObject]:
         rows = {}
         for key, old, *_ in changes:
-            attr = self._paths.find(key)
-            if attr is None or not stat.S_ISREG(attr.mode):
+            attr = self.find(key) if key in self.survey.listed else None
+            if attr is None or not stat.S_ISREG(attr.mode) or attr.size > COMPARED_BYTES:
                 continue
-            if (answer := self._survey.read_small(key, attr.size)) is None:
-                continue
-            stored, info = answer
-            with contextlib.suppress(FileNotFoundError):
-                if attr.cached:
-                    with (data / str(attr.ino)).open("rb") as cached:
-                        is_same = cached.read(attr.size + 1) == stored
-                else:
-                    known = self._objects.digests(attr.ino, attr.version)
-                    is_same = known is not None and known.blocks == digest(stored)
-                if is_same:
-                    is_stored = old is not None and old.has_contents_of(attr)
-                    row = old if old and is_stored else StoredObject.of_version(key, attr)
-                    rows[key] = row._replace(etag=info.etag, at_ns=info.modified_ns)
+            if info := self.survey.head_if_same(key, attr.size, self._checksum(attr)):
+                is_stored = old is not None and old.has_contents_of(attr)
+                row = old if old and is_stored else StoredObject.of_version(key, attr)
+                rows[key] = row._replace(etag=info.etag, at_ns=info.modified_ns)
         return rows
 
-    def moved(self, changes: Collection[OutsideChange]) -> str | None:
-        """Returns a changed key whose object a pending rename or link needs, because the RAM has no copy."""
-        for key, old, *_ in changes:
-            attr = None if old is None else self._index.attr(old.ino)
-            if attr is not None and stat.S_ISREG(attr.mode) and not attr.cached:
-                stored = {row.key for row in self._objects.of(attr.ino)}
-                if not stored.issuperset(self._paths.keys(attr.ino)):
-                    return key
-        return None
+    def _checksum(self, attr: Attr) -> bytes:
+        if attr.cached:
+            path = self._data / str(attr.ino)
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                return digest(file.read(attr.size + 1))
+        elif known := self._objects.digests(attr.ino, attr.version):
+            return known.blocks
+        return b""
+
+    def needs_object(self, row: StoredObject) -> bool:
+        attr = self._index.attr(row.ino)
+        if attr is None or not stat.S_ISREG(attr.mode) or attr.cached:
+            return False
+        return not {one.key for one in self._objects.of(attr.ino)} >= {*self._paths.keys(attr.ino)}
 
     def _keep_beside(self, key: str) -> None:
         """Gives the pending version of a file a hidden name, under which the mount uploads it."""
@@ -212,18 +182,13 @@ class _Comparison:
         index.db.execute("INSERT OR IGNORE INTO changed VALUES(?,?,0,0)", (attr.ino, attr.ctime_ns))
         record_collisions(index, [Collision(key, LEFT_BY_KILL, kept.decode(errors="replace"))])
 
-    def forget(
-        self,
-        changes: Collection[OutsideChange],
-        pending: Collection[str],
-        rewritten: Collection[StoredObject],
-    ) -> None:
+    def follow(self, verdict: StoreVerdict) -> None:
         """Removes the changed names, and takes over new modes and records. The mount frees the inodes."""
-        index = self._index
+        index, changes, pending = self._index, verdict.changes, self.pending
         contested = {change.key for change in changes if change.key in pending}
         index.reserve(len(contested))
         with index.transaction():
-            for record in rewritten:
+            for record in verdict.refreshed.values():
                 self._objects.put(record)
                 self._objects.mark_sure(record.key)
             for key in sorted(contested):
@@ -238,7 +203,7 @@ class _Comparison:
                 index.delete_dentry(*index.place(parent, last_name(key)))
                 index.add_links(attr.ino, -attr.nlink if is_directory else -1, attr.ctime_ns)
                 index.add_links(parent, -is_directory, attr.ctime_ns)
-            for key, info in self._survey.infos.items():
+            for key, info in self.survey.infos.items():
                 row = self._objects.get(key)
                 attr = None if row is None or key in pending else index.attr(row.ino)
                 if row and attr and info and not stat.S_ISLNK(attr.mode):

@@ -32,6 +32,7 @@ from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir, write_private
 from mount.run.node.places import state_directory
 from mount.run.node.start_waits import NOTICE_S, WaitNotice
 from mount.run.restart import earlier_cluster
+from mount.run.restart.store_changes import StoreVerdict
 from mount.run.restart.surviving import discard, earlier_state
 from mount.system.run_dir import RunDir
 from replicator import schema
@@ -55,7 +56,7 @@ _QUICK_ELECTION = "--heartbeat-interval=10", "--election-timeout=50"  # it has n
 class Revival:
     """Revives the earlier database of the node *run* for the *survivors*, whose arenas have seen *revision*."""
 
-    _verdict: earlier_cluster.StoreVerdict
+    _verdict: StoreVerdict
 
     def __init__(
         self,

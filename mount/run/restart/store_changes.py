@@ -14,7 +14,7 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from fs.checkpoints.names import is_log
 from fs.checkpoints.records import SeriesRecord, may_hold_weights
@@ -30,6 +30,7 @@ from fs.storage.base import (
     StoreRefused,
     as_directory,
 )
+from fs.storage.checksums import digest
 from fs.storage.directory.attributes import is_plain
 from fs.storage.directory.outside_changes import NAME_BYTES
 from fs.storage.directory.tree import last_name, parent_of
@@ -54,6 +55,62 @@ class OutsideChange(NamedTuple):
     old: StoredObject | None = None
     size: int = 0
     was_foreign: bool = False
+
+
+class OldRam(Protocol):
+    """The index of one node, or the etcd of several. *pending*: the keys that its uploads would change."""
+
+    survey: StoreSurvey
+    pending: set[str]
+
+    def find(self, key: str) -> object:
+        """Returns None if no name has this key."""
+
+    def is_synced(self, key: str) -> bool: ...
+
+    def has_digests(self, row: StoredObject) -> bool: ...
+
+    def is_own_change(self, key: str) -> bool:
+        """Returns whether a key shows the result of a request that was running at the kill."""
+
+    def unrecorded(self) -> Iterable[tuple[str, int]]:
+        """Yields the stored keys without a record that matter, each with the time (ns) from which it counts as new."""
+
+    def refreshed(self, changes: Collection[OutsideChange]) -> dict[str, Any]:
+        """Returns new records for the objects that still have the right bytes."""
+
+    def needs_object(self, row: StoredObject) -> bool:
+        """Returns whether a pending rename or link needs an object, because the RAM has no copy."""
+
+
+class StoreVerdict(NamedTuple):
+    """*obstacle*: why the RAM does not count, or "". If it counts, it takes over *changes* and *refreshed*."""
+
+    obstacle: str
+    changes: list[OutsideChange]
+    refreshed: dict[str, Any]
+
+
+def compare_ram(
+    ram: OldRam, series: Collection[SeriesRecord], command: Sequence[str] = ()
+) -> StoreVerdict:
+    """Decides whether the RAM of the store's last owner counts. Raises StoreError."""
+    survey = ram.survey
+    changes = [one for one in survey.changed(ram.has_digests) if not ram.is_own_change(one.key)]
+    for key, since_ns in ram.unrecorded():
+        if not ram.is_own_change(key):
+            if (parent := parent_of(key)) and ram.find(parent) is None:
+                changes.append(OutsideChange(parent))  # the job has deleted or renamed it
+            changes += survey.added(key, since_ns)
+    refreshed = ram.refreshed(changes)  # the batch script has written the same args.json again
+    changes = [change for change in changes if change.key not in refreshed]
+    moved = (key for key, old, *_ in changes if old and ram.needs_object(old))
+    if decisive := find_obstacle(changes, ram.pending, series, ram.is_synced) or next(moved, None):
+        obstacle = f"{decisive} has changed in the {kind_of(survey.store)} since"
+    else:
+        stored = (survey.rows.keys() | directories_of(survey.rows)) & survey.listed
+        obstacle = outdated_choice(command, stored, ram.find)
+    return StoreVerdict(obstacle, changes, refreshed)
 
 
 def find_obstacle(
@@ -106,10 +163,6 @@ def outdated_choice(
     return ""
 
 
-def obstacle_text(store: ObjectStore, key: str) -> str:
-    return f"{key} has changed in the {kind_of(store)} since"
-
-
 def kind_of(store: ObjectStore) -> str:
     return "directory" if as_directory(store) else "bucket"
 
@@ -148,7 +201,7 @@ class StoreSurvey:
         other_keys: Iterable[str],
         unlisted: Collection[str] = (),
     ) -> None:
-        self._store = store
+        self.store = store
         self._directory = as_directory(store)
         self._in_bucket: dict[str, ListedObject] = {}
         self.rows = {row.key: row for row in rows if not row.key.startswith(HIDDEN + "/")}
@@ -180,7 +233,7 @@ class StoreSurvey:
             return keys
         token: str | None = ""
         while token is not None:
-            page = self._store.list(prefix, token=token or None)
+            page = self.store.list(prefix, token=token or None)
             self._in_bucket.update({listed.key: listed for listed in page.objects})
             keys += [*page.prefixes, *(listed.key for listed in page.objects)]
             token = page.next_token
@@ -197,8 +250,8 @@ class StoreSurvey:
         if key in self.listed and key not in self.infos:
             self.infos[key] = None
             with _unless_private():
-                info, row = head_or_none(self._store, key), self.rows.get(key)
-                self.infos[key] = unless_touched(self._store, row, info) if row and info else info
+                info, row = head_or_none(self.store, key), self.rows.get(key)
+                self.infos[key] = unless_touched(self.store, row, info) if row and info else info
         return self.infos.get(key)
 
     def is_foreign(self, row: StoredObject, has_digests: Callable[[StoredObject], bool]) -> bool:
@@ -230,16 +283,17 @@ class StoreSurvey:
             if listed.modified_ns >= since_ns:
                 yield OutsideChange(key, size=listed.size)
         elif not since_ns or any(
-            below.modified_ns >= since_ns for below in self._store.list(key, deep=True).objects
+            below.modified_ns >= since_ns for below in self.store.list(key, deep=True).objects
         ):
             yield OutsideChange(key)
 
-    def read_small(self, key: str, size: int) -> tuple[bytes, ObjectInfo] | None:
-        """Returns a small regular file if it has this size."""
+    def head_if_same(self, key: str, size: int, checksum: bytes) -> ObjectInfo | None:
+        """Returns the metadata of a small regular file if it has this size and this checksum."""
         info = self.head(key) if size <= COMPARED_BYTES else None
         if info is not None and info.size == size and not is_symlink(info.meta):
             with _unless_private():
-                return self._store.read(key, COMPARED_BYTES)
+                data, info = self.store.read(key, COMPARED_BYTES)
+                return info if digest(data) == checksum else None
         return None
 
 

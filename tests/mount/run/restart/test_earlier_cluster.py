@@ -9,7 +9,8 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import PREFIX
-from mount.run.restart.earlier_cluster import _ClusterComparison, _EtcdTree
+from mount.run.restart.earlier_cluster import _ClusterRam, _EtcdTree
+from mount.run.restart.store_changes import compare_ram
 from replicator.metadata.records import Record
 from replicator.schema import StoredObjectRecord
 
@@ -51,7 +52,7 @@ def test_unrecorded_requests_are_no_outside_changes(tmp_path, seed):
         else:
             store.delete(key)
             objects.pop(key, None)
-    assert _ClusterComparison(tree, {*OLD, *NEW}, store).decide([]) == ("", [], {})
+    assert compare_ram(_ClusterRam(tree, {*OLD, *NEW}, store), []) == ("", [], {})
     chance.choice(USERS)(tmp_path)
     store = DirectoryStore(str(tmp_path))
-    assert "has changed" in _ClusterComparison(tree, {*OLD, *NEW}, store).decide([]).obstacle
+    assert "has changed" in compare_ram(_ClusterRam(tree, {*OLD, *NEW}, store), []).obstacle
