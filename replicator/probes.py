@@ -15,7 +15,8 @@ import enum
 import errno
 import logging
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 
 import msgspec
@@ -57,6 +58,12 @@ def knock(address: str, timeout_s: float = SILENCE_S) -> Knock:
     except (ValueError, OverflowError):
         return Knock.UNKNOWN
     return Knock.ANSWERED
+
+
+def knock_all(addresses: Mapping[str, str], timeout_s: float = 0.5) -> dict[str, Knock]:
+    """Like `knock`, for many nodes by name."""
+    with ThreadPoolExecutor(2 * AT_ONCE) as pool:
+        return dict(pool.map(lambda name: (name, knock(addresses[name], timeout_s)), addresses))
 
 
 class JobSigns(Protocol):

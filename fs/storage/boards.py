@@ -96,7 +96,8 @@ class DirectoryBoard:
 
     @contextlib.contextmanager
     def _opened(self, *, create: bool = False) -> Iterator[int]:
-        fd = os.open(self.path, os.O_PATH | _DIRECTORY)
+        """*create*: the caller lists or adds notes. Other callers need no right to list."""
+        fd = os.open(self.path, _DIRECTORY if create else os.O_PATH | _DIRECTORY)
         try:
             yield fd
         finally:
@@ -107,8 +108,7 @@ class DirectoryBoard:
 
     def names(self, *, with_drafts: bool = False) -> set[str]:
         with self._opened(create=True) as fd:
-            names = os.listdir(f"/proc/self/fd/{fd}")
-        return {name for name in names if with_drafts or not name.startswith(".")}
+            return {name for name in os.listdir(fd) if with_drafts or not name.startswith(".")}
 
     def look(self, name: str) -> tuple[bytes, os.stat_result]:
         # unlike stat(2), open(2) bypasses the attribute cache of NFS

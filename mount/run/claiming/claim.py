@@ -36,7 +36,6 @@ from mount.run.scheduler.step import JobStep
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
 
-KNOCK_S, KNOCKS_AT_ONCE = 0.5, 64
 # without the record, the next start waits until the claim has expired
 _ERRORS = (*ERRORS, *UNDECODABLE)
 
@@ -79,9 +78,8 @@ def had_cluster(store: ObjectStore | None) -> bool:
 def release(store: ObjectStore, run: RunDir) -> None:
     """Releases the claim of the job's last mount, which has ended. Its worker has only a moment to do that."""
     problem = ""
-    for _ in range(
-        2
-    ):  # another node, or a last request of the worker, may write at the same moment
+    # another node, or a last request of the worker, may write at the same moment
+    for _ in range(2):
         try:
             if not read_owner(store).released:
                 release_ended(store, _owner_id(run))
@@ -235,9 +233,7 @@ class JobClaim:
         *,
         is_near: bool = False,
     ) -> NodeCounts:
-        from concurrent.futures import ThreadPoolExecutor  # slow to import
-
-        from replicator.probes import Knock, knock
+        from replicator.probes import Knock, knock_all  # slow to import
 
         ended = {name for name, place in record.places.items() if place in places}
         addresses = dict.fromkeys(record.places, "") | record.addresses
@@ -247,20 +243,14 @@ class JobClaim:
         # In another network, the same address is another machine.
         is_near = is_near or bool(ended) or is_own_job
         is_near = is_near or bool(_machines(places) & _machines(record.places.values()))
-        here = _machines([place_of(self._run)])
-
-        def ask(name: str) -> Knock:
+        here, asked = {"", *_machines([place_of(self._run)])}, {}
+        for name in addresses.keys() - ended:
             is_loopback = addresses[name].startswith(("127.", "[::1]"))
-            if not is_near or (
-                is_loopback and not _machines([record.places.get(name, "")]) <= {"", *here}
-            ):
-                return Knock.UNKNOWN
-            return knock(addresses[name], KNOCK_S)
-
-        with ThreadPoolExecutor(KNOCKS_AT_ONCE) as pool:
-            knocks = list(pool.map(ask, addresses.keys() - ended))
-        refused, answering = knocks.count(Knock.REFUSED), knocks.count(Knock.ANSWERED)
-        return NodeCounts(len(ended) + refused, answering, len(knocks) - refused - answering)
+            if is_near and (not is_loopback or _machines([record.places.get(name, "")]) <= here):
+                asked[name] = addresses[name]
+        knocks = list(knock_all(asked).values())
+        gone, answering = len(ended) + knocks.count(Knock.REFUSED), knocks.count(Knock.ANSWERED)
+        return NodeCounts(gone, answering, len(addresses) - gone - answering)
 
     def succeed(self, last_id: str, new_id: str, *, may_return: bool = False) -> bool:
         """Replaces the last owner, which has ended. Returns False if the store has another. Raises StoreError."""

@@ -16,14 +16,12 @@ Invariants:
 
 from __future__ import annotations
 
-import itertools
 import secrets
 import socket
 import time
 from collections.abc import Callable
 
 from fs.errors import CkptfsError
-from mount.run.claiming.claim import KNOCK_S, KNOCKS_AT_ONCE
 from mount.run.meeting.meeting import Meeting, Stage, listed, pauses
 from mount.run.mounting.job_mount import JobMount, MountFailed
 from mount.run.mounting.node_start import NodeFailed, NodeStart, NotWarm
@@ -211,15 +209,12 @@ class TeamStart:
 
 def _refusing(addresses: dict[str, str]) -> list[str]:
     """Returns the nodes whose supervisor has ended. The worker cannot tell: it may not know them yet."""
-    from concurrent.futures import ThreadPoolExecutor  # slow to import
+    from mount.daemon.bootstrap.state_dir import Address  # slow to import
+    from replicator.probes import Knock, knock_all
 
-    from mount.daemon.bootstrap.state_dir import Address
-    from replicator.probes import Knock, knock
+    def files_of(address: str) -> str:
+        host, _, port = address.rpartition(":")
+        return Address(host.strip("[]"), int(port)).files
 
-    def refuses(node: str) -> bool:
-        host, _, port = addresses[node].rpartition(":")
-        return knock(Address(host.strip("[]"), int(port)).files, KNOCK_S) is Knock.REFUSED
-
-    nodes = [node for node in addresses if addresses[node]]
-    with ThreadPoolExecutor(KNOCKS_AT_ONCE) as pool:
-        return list(itertools.compress(nodes, pool.map(refuses, nodes)))
+    knocks = knock_all({node: files_of(address) for node, address in addresses.items() if address})
+    return [node for node in knocks if knocks[node] is Knock.REFUSED]

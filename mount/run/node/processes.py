@@ -186,8 +186,8 @@ def _prepare_command(prepare: Callable[[], None]) -> None:
 def start_fork_server(*, in_cluster: bool, has_ram: bool) -> None:
     """Prepares `run_ckptfs`. Call it in the namespaces of the daemons, before a store or a database is open."""
     if in_cluster:
-        # this process needs modules of the daemons too: most for a warm start, and some to release the store
-        importlib.import_module("mount.run.restart.revival" if has_ram else "fs.storage.ownership")
+        # this process needs modules of the daemons too: most for a warm start, and trio to probe other nodes
+        importlib.import_module("mount.run.restart.revival" if has_ram else "trio")
     forks.allow()
     _add_fork_server(forks.start, CLUSTER_MODULES if in_cluster else ())
 

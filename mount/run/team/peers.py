@@ -10,7 +10,6 @@ import math
 import threading
 import time
 from collections.abc import Collection
-from concurrent.futures import ThreadPoolExecutor
 
 from fs.errors import CkptfsError
 from fs.safety_times import DEAD_AFTER_S
@@ -95,12 +94,10 @@ class JobPeers:
 
     def silent(self, nodes: Collection[str], timeout_s: float = 2 * POLL_S) -> set[str]:
         """Returns the nodes whose port takes no connection. A hanging command or a busy worker does not cause that."""
-        from replicator.probes import AT_ONCE, Knock, knock  # slow to import
+        from replicator.probes import AT_ONCE, Knock, knock_all  # slow to import
 
         known = [node for node in nodes if node in self._addresses][:AT_ONCE]
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            results = pool.map(lambda node: knock(self._addresses[node], timeout_s), known)
-            knocks = dict(zip(known, results, strict=True))
+        knocks = knock_all({node: self._addresses[node] for node in known}, timeout_s)
         refusing = {node for node in known if knocks[node] is Knock.REFUSED}
         self.refusing = self.refusing.difference(known) | refusing
         return refusing | {node for node in known if knocks[node] is Knock.SILENT}
