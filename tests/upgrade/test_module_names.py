@@ -12,7 +12,6 @@ import pytest
 from mount.system import isolated
 from tests.mount.run.lib import JobSite
 from tests.mount.run.test_alone import HOURLY, SAVE
-from tests.support.tiers import only_long
 from tests.support.waiting import wait_until
 from tests.upgrade.installing import code_of, install
 
@@ -30,7 +29,7 @@ def test_each_module_that_the_release_starts_has_a_main(previous):
 
 @pytest.mark.mount
 @pytest.mark.usefixtures("_nothing_left")
-@pytest.mark.parametrize("end", ["killed", only_long("finished")])
+@pytest.mark.parametrize("end", ["killed", "finished"])
 def test_job_uploads_after_its_code_is_replaced(tmp_path, monkeypatch, previous, end):
     release = install(tmp_path / "code", previous)
 
@@ -49,6 +48,7 @@ def test_job_uploads_after_its_code_is_replaced(tmp_path, monkeypatch, previous,
         else:
             site.flag("end")
             assert task.succeeds() == "ready\n"
+            assert f"newest stored checkpoint: {site.store}/step_2" in task.whole_output
         wait_until(lambda: not task.node.pids(), "the end of all processes")
         assert (site.store / "step_2/w.pt").read_text() == "2\n"
         assert not list(task.node.run_dir.glob("job-*"))
