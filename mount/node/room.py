@@ -29,7 +29,7 @@ class Pools:
 
     def __init__(self, run_dir: Path, settings: Settings, *, has_tmpfs: bool) -> None:
         self._shared_path = None if has_tmpfs else run_dir
-        self._is_job = (run_dir / "job").exists()  # mount.run.mounting.job_mount.MARK
+        self._is_job = (run_dir / "job").exists()  # mount.run.node.job_mark
         self._gives_way = self._is_job or settings.size == DEFAULT_SIZE
         self._cgroups = memory.OwnCgroups()
 

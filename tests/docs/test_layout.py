@@ -26,3 +26,13 @@ def test_documents_name_only_existing_paths() -> None:
             r"`((?:fs|replicator|mount|tests|examples)/[\w./-]+)`", page.read_text()
         ):
             assert (REPO_ROOT / path).exists(), f"{page.name} names {path}, which does not exist"
+
+
+def test_life_of_a_job_names_each_part_of_run() -> None:
+    page, top = (REPO_ROOT / "docs/architecture.md").read_text(), REPO_ROOT / "mount/run"
+    section = page.partition("## The life of a job")[2].partition("\n## ")[0]
+    paths = re.findall(r"`(?:mount/run/)?([\w/]+\.py)`", section)
+    assert [path for path in paths if not (top / path).exists()] == []
+    paths += re.findall(r"`mount/run/([\w/]+\.py)`", page)
+    parts = {path.relative_to(top).parts[0] for path in top.rglob("[a-z]*.py")}
+    assert {path.partition("/")[0] for path in paths} == parts
