@@ -40,6 +40,7 @@ class UploadDecision(NamedTuple):
 
 
 UPLOAD = UploadDecision(UploadAction.UPLOAD)
+QUEUED = UploadDecision(UploadAction.HOLD, "other checkpoints are uploaded first")
 
 
 class SeenCheckpoint(msgspec.Struct):
@@ -161,7 +162,7 @@ class Series(msgspec.Struct):
         if rule.persist.nth == 1 or (seen is not None and seen.chosen):
             return UPLOAD
         if rule.persist.mode is PersistMode.ALWAYS:
-            return UploadDecision(UploadAction.HOLD, "other checkpoints are uploaded first")
+            return QUEUED
         if seen is not None and seen is not self.groups[-1]:
             newer = self.groups[-1].name
             return UploadDecision(

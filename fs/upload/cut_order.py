@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from fs.checkpoints.names import is_log
 from fs.checkpoints.records import may_hold_weights
 from fs.policy.rules import PersistMode
-from fs.policy.series import UploadAction, UploadDecision
+from fs.policy.series import QUEUED, UploadAction, UploadDecision
 from fs.storage.base import as_directory
 from fs.threads import in_slices, run_in_thread
 from fs.upload.differences import Difference
@@ -129,6 +129,9 @@ class CutOrder:
     def _add_outputs(self, changes: Changes, held: Held) -> None:
         """Lets the outputs go with any other change, and alone only at their intervals."""
         outputs, taken = self._outputs, self._snapshots.taken
+        for key, found in taken.items():
+            if found.is_stepwise and held.get(key) is QUEUED:
+                del held[key]
         keys = outputs.in_rounds.get(self._unit, set())
         if not (files := list(filter(None, map(changes.get, keys)))):
             return

@@ -304,7 +304,7 @@ class Cuts:
         changes = self._differences.units.get(signs.unit, {})
         outputs = filter(None, map(changes.get, self._differences.outputs))
         has_outputs = not all(map(is_plain_log, outputs))
-        others_wait = has_outputs or signs.has_small_files_beside()
+        others_wait = has_outputs or signs.has_files_beside()
         if signs.writing and others_wait and not signs.replaces_weights():
             return 0.75 * self._book.settle_ns / 1e9  # a forced cut leaves out the running save
         has_target |= has_outputs

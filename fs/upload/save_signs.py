@@ -78,12 +78,15 @@ class SaveSigns:
             keys += itertools.islice(series.history.saves[-1].listing.files, 1)
         return filter(None, map(self._book.group_of, keys))
 
-    def has_small_files_beside(self) -> bool:
-        """Returns whether files such as progress.json wait, which are in no numbered checkpoint and no pointers."""
+    def has_files_beside(self) -> bool:
+        """Returns whether small or synced files wait that are neither pointers nor in a numbered checkpoint."""
+        changes = self._differences.units.get(self.unit, {})
         return any(
-            found.new and found.size <= SMALL_BYTES and not (found.checkpoint or found.new_names)
-            for found in self._pending
-            if not found.key.endswith("/")
+            one.new
+            and (one.size <= SMALL_BYTES or one.is_synced)
+            and not (one.checkpoint or one.new_names)
+            for one in (*self._pending, *filter(None, map(changes.get, self._differences.synced)))
+            if not one.key.endswith("/")
         )
 
     def replaces_weights(self) -> bool:
