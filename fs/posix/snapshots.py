@@ -169,6 +169,21 @@ class OpenSnapshots:
 
     # one file
 
+    async def take_closed(self, attr: Attr) -> Pin | None:
+        """Takes a snapshot without an order, while the file's next writer waits in open(2). The caller closes it."""
+        pins, number = self._open_files.pins, self._index.node_ids.ino(attr.ino)
+        if (number, attr.version) in pins.snapshots:
+            return pins.snapshots[number, attr.version].share()
+        if (pin := pins.pin(attr, has_writers=False)) is None:
+            return None
+        with contextlib.closing(pin):
+            pin.is_copy = True  # further opens do not concern it
+            if not await self._copy(pin) or self._open_files.has_unsaved_bytes(attr):
+                return None
+            if (number, attr.version) not in pins.snapshots:
+                pins.add_snapshot(number, pin)
+            return pins.snapshots[number, attr.version].share()
+
     async def _belongs_into_cut(self, attr: Attr) -> bool:
         ino, open_files, written = attr.ino, self._open_files, self._written
         key, file = written.key_of(ino), written.look_at(attr)

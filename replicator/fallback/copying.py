@@ -183,16 +183,6 @@ class LogCopier:
         with _as_fs_error():
             self._previous.rename(start, wanted)
 
-    async def snapshot(self, attr: Attr, wanted: PreviousCopy) -> None:
-        """Makes a copy of a cached version the previous copy, unless the file changes meanwhile. Raises FsError."""
-        async with self.lock(wanted.number):
-            with _as_fs_error(), contextlib.closing(Draft(self._arena, self._space)) as draft:
-                async with draft.growing(wanted.size, is_optional=not wanted.is_log):
-                    with self._arena.opened(attr.ino, os.O_RDONLY) as source_fd:
-                        await draft.copy_from(source_fd, wanted.size)
-                if not self._inodes.open_files.has_unsaved_bytes(attr):
-                    self._previous.put(wanted, draft.fd)
-
     async def _build(
         self, wanted: PreviousCopy, start: PreviousCopy | None, source: ObjectInfo | None
     ) -> None:

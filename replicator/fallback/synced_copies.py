@@ -1,4 +1,4 @@
-"""Copies the bytes for which an fsync on another node waits (replicator.fallback.sync_order).
+"""Copies the bytes for which an fsync on another node waits (replicator.fallback.sync_requests).
 
 A small or new file is copied as usual. Otherwise this node *patches* its previous copy with the pieces that differ.
 

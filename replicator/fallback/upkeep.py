@@ -9,9 +9,9 @@ import trio
 
 from fs.threads import in_slices
 from fs.types import InodeNumber
+from replicator.fallback.busy_files import BusyFiles
 from replicator.fallback.copying import LogCopier, retrying_later
 from replicator.fallback.lost_files import LostFiles
-from replicator.fallback.snapshots import Snapshots
 from replicator.metadata.cluster_metadata import ClusterMetadata
 from replicator.metadata.origins import Origin
 from replicator.metadata.previous_logs import PreviousCopy
@@ -34,7 +34,7 @@ class Upkeep:
         locations: ReplicaLocations,
         copier: LogCopier,
         lost_files: LostFiles,
-        snapshots: Snapshots,
+        busy_files: BusyFiles,
     ) -> None:
         self._metadata = metadata
         self._cache = metadata.cache
@@ -44,12 +44,12 @@ class Upkeep:
         self._locations = locations
         self._copier = copier
         self._lost_files = lost_files
-        self._snapshots = snapshots
+        self._busy_files = busy_files
         self._retry_s: dict[PreviousCopy, float] = {}
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._snapshots.run)
+            nursery.start_soon(self._busy_files.run)
             await self._poll()
 
     async def _poll(self) -> None:
@@ -84,8 +84,6 @@ class Upkeep:
 
     async def _needing(self, copy: PreviousCopy) -> Record | None:
         """Returns the record of the file that may need a copy. Drops the copy if there is none."""
-        if self._snapshots.is_own(copy):
-            return None
         number = copy.number
         record = self._cache.published(number)
         is_told = record and self._me.arena in record.holders and record.version != copy.version
@@ -131,7 +129,8 @@ class Upkeep:
 
     def free(self, need_bytes: int) -> int:
         """Drops previous copies for local writers, but not those of logs that it holds. Returns the bytes freed."""
-        freed_bytes = self._previous.give_up(need_bytes)
+        freed_bytes = self._busy_files.free(need_bytes)
+        freed_bytes += self._previous.give_up(need_bytes - freed_bytes)
         for copy in self._previous.all():
             record = self._cache.published(copy.number)
             if freed_bytes >= need_bytes or record is None or self._me.arena in record.holders:

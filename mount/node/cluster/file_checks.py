@@ -36,7 +36,7 @@ class FileChecks:
         self._locations = replicas.locations
         self._holders = replicas.holders
         self._lost_files = replicas.lost_files
-        self._snapshots = replicas.snapshots
+        self._busy_files = replicas.busy_files
         self._order = replicas.sync_order
         self._peer_server = replicas.peer_server
         self._queues = replicas.queues
@@ -51,7 +51,7 @@ class FileChecks:
         if await self._lost_files.before_open(attr, writes=writes):
             raise FsError(errno.ESTALE)  # the kernel looks up the path again, and learns the size
         if writes and not self._vfs.open_files.has_writers(attr.ino):
-            await self._snapshots.take(attr.ino)
+            await self._busy_files.before_write(attr.ino, self._vfs.snapshots)
 
     async def keep_order(
         self, changed: int, uid: int, destination: tuple[int, bytes] | None

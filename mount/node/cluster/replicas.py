@@ -23,10 +23,10 @@ from replicator.checkpoints.holder import Holder
 from replicator.checkpoints.losses import Losses
 from replicator.checkpoints.open_marks import OpenMarks
 from replicator.checkpoints.replacement import Replacement
+from replicator.fallback.busy_files import BusyFiles
 from replicator.fallback.copying import LogCopier
 from replicator.fallback.lost_files import LostFiles
 from replicator.fallback.offers import Offers
-from replicator.fallback.snapshots import Snapshots
 from replicator.fallback.sync_order import SyncOrder
 from replicator.fallback.sync_requests import SyncRequests
 from replicator.fallback.synced_copies import SyncedCopies
@@ -142,7 +142,8 @@ class ClusterReplicas:
                 case messages.NamesRequest():
                     return names.peer_names.answer(question)
                 case messages.PreviousRequest():
-                    return self.offers.answer(question)
+                    snapshot = self.busy_files.offered(question.previous_of)
+                    return snapshot or self.offers.answer(question)
                 case messages.ProgressRequest():
                     return self.queues.answer(question)
                 case messages.HoldRequest():
@@ -258,7 +259,7 @@ class ClusterReplicas:
             timeout_s=2 * settings.lease_s + settings.read_timeout_s,
             is_held_up=names.is_held_up,
         )
-        self.snapshots = Snapshots(
+        self.busy_files = BusyFiles(
             metadata.inodes, locations, log_copier, self.offers, self.copier.waiting
         )
         start_soon = names.background.start_soon
@@ -268,7 +269,7 @@ class ClusterReplicas:
             metadata.inodes, self.copier, log_copier, peers, self.space, start_soon
         )
         self.previous_copies = Upkeep(
-            metadata, locations, log_copier, self.lost_files, self.snapshots
+            metadata, locations, log_copier, self.lost_files, self.busy_files
         )
         self.report = ReplicaReport(metadata, membership, names.election, self.rules)
 

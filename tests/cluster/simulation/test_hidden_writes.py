@@ -62,3 +62,17 @@ def test_fsyncs_that_hash_a_whole_file_are_reported(flags):
         assert (SLOW_CALLS in warnings(writer)) == (flags == NEW)
 
     run(story)
+
+
+def test_o_sync_beside_an_earlier_open_is_ordered_on_its_node():
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = SyncedFile(writer, "frames", has_passthrough=True)
+        await file.calls.open(1, file.path, NEW | os.O_CREAT)
+        await file.begin(NEW | os.O_SYNC)
+        await writer.makedirs("run/done")
+        assert "passthrough hides O_SYNC" in warnings(writer)
+        await lose(cluster, writer)
+        assert await file.is_on(other)
+
+    run(story)

@@ -344,3 +344,25 @@ def test_many_files_go_back_from_the_store_after_their_run_has_moved():
         assert not cluster.store.list("run/", deep=True).objects
 
     run(story, has_store=True, replicas=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_holders_get_snapshots_of_a_file_that_is_closed_often(is_lost):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        fh = await writer.open("run/table", 0)
+        writer.append(fh, bytes(20 << 20))
+        for _ in range(70):
+            await writer.close_file(fh)
+            writer.append(fh := await writer.open("run/table", 0), b"x")
+            await cluster.sleep(1)
+        if is_lost:
+            await lose(cluster, writer)
+            assert (await other.read("run/table")).count(b"x") > 30
+        else:
+            await writer.close_file(fh)
+            await cluster.sleep(30)
+            assert not writer.parts.vfs.open_files.pins.snapshots
+
+    run(story, bytes_per_s=10 << 20)

@@ -1,7 +1,7 @@
 """Gives the holders of a file a recent version if it changes in place faster than they can copy it.
 
-A file that is closed ten times a second has no version that lasts for one transfer. So its writer copies one in RAM,
-and the holders fetch that *snapshot* as their previous copy.
+A file that is closed ten times a second has no version that lasts for one transfer. So its writer takes a snapshot
+(fs.posix.snapshots), and the holders fetch that as their previous copy.
 
 Invariants:
 - A snapshot is taken while the application waits in open(2), and is discarded if the file has changed. An fsync needs
@@ -11,13 +11,13 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import trio
 
-from fs.errors import FsError
+from fs.cache.pins import Pin
+from fs.posix.snapshots import OpenSnapshots
 from fs.threads import in_slices
 from fs.types import InodeNumber
 from replicator.fallback.copying import LogCopier, retrying_later
@@ -46,8 +46,8 @@ def _is_changed_in_place(record: Record) -> bool:
     return bool(record.origin & (Origin.EDITED | Origin.CONTINUED)) and not record.is_log
 
 
-class Snapshots:
-    """Takes and fetches snapshots. *waiting* returns the files that this node has yet to copy."""
+class BusyFiles:
+    """Offers and fetches snapshots. *waiting* returns the files that this node has yet to copy."""
 
     def __init__(
         self,
@@ -64,11 +64,12 @@ class Snapshots:
         self._copier = copier
         self._offers = offers
         self._waiting = waiting
+        self._taken: dict[InodeNumber, Pin] = {}
         self._checks: dict[InodeNumber, _Check] = {}
 
     # the writer
 
-    async def take(self, ino: int) -> None:
+    async def before_write(self, ino: int, snapshots: OpenSnapshots) -> None:
         """Takes a snapshot of a file that is about to change, if one is due."""
         attr, record = self._inodes.index.attr(ino), self._locations.record(ino)
         if attr is None or record is None or not _is_changed_in_place(record):
@@ -80,40 +81,52 @@ class Snapshots:
         now = _Check(trio.current_time(), attr.version)
         last = self._checks.setdefault(record.ino, now)
         is_due = now.at_s > last.at_s + max(MIN_PAUSE_S, attr.size / COPIED_BYTES_PER_S)
-        if not is_due or len(record.holders) < 2 or self._previous.get(record.ino) is not None:
+        if not is_due or len(record.holders) < 2 or record.ino in self._taken:
             return
         self._checks[record.ino] = now
-        if await self._locations.look_up([ino]) and self._newest_copy(record) < last.version:
-            times_ns = attr.mtime_ns, closed_ns(attr.version)
-            with contextlib.suppress(FsError):  # no room
-                await self._copier.snapshot(
-                    attr, PreviousCopy(record.ino, attr.version, attr.size, *times_ns)
-                )
+        if not await self._locations.look_up([ino]) or self._newest_copy(record) >= last.version:
+            return
+        if (pin := await snapshots.take_closed(attr)) is not None:
+            self._drop(record.ino)
+            self._taken[record.ino] = pin
 
     def _newest_copy(self, record: Record) -> int:
         query = "SELECT ifnull(max(version),0) FROM copy WHERE ino=? AND arena!=?"
         return int(self._inodes.index.db.execute(query, (record.ino, self._arena)).fetchone()[0])
 
-    def is_own(self, copy: PreviousCopy) -> bool:
-        """Returns whether a copy is a snapshot of this worker. `run` drops those."""
-        record, check = self._inodes.cache.published(copy.number), self._checks.get(copy.number)
-        return bool(
-            record and check and (record.writer, check.version) == (self._arena, copy.version)
-        )
+    def offered(self, number: InodeNumber) -> PreviousCopy | None:
+        if (pin := self._taken.get(number)) is None or pin.is_lost:
+            return None
+        attr = pin.attr
+        return PreviousCopy(number, attr.version, attr.size, attr.mtime_ns, closed_ns(attr.version))
+
+    def free(self, need_bytes: int) -> int:
+        """Drops snapshots for local writers. Returns their bytes."""
+        freed_bytes = 0
+        for number, pin in list(self._taken.items()):
+            if freed_bytes < need_bytes:
+                freed_bytes += pin.attr.size
+                self._drop(number)
+        return freed_bytes
+
+    def _drop(self, number: InodeNumber) -> None:
+        if (pin := self._taken.pop(number, None)) is not None:
+            pin.close()
 
     async def _drop_if_fetched(self, number: InodeNumber) -> None:
         ino, names = self._inodes.node(number), self._locations.arenas()
         await self._locations.look_up([ino])
-        copy, record = self._previous.get(number), self._locations.record(ino)
-        if copy is None or record is None:
+        copy, record = self.offered(number), self._locations.record(ino)
+        if copy is None or record is None or not record.links:
+            self._drop(number)
             return
         lacking = {*record.holders} & names.keys() - self._locations.copies(record)
         for arena in sorted(lacking - {self._arena}) if age_s(copy.version) < KEPT_S else ():
             offer = await self._offers.of_node(names[arena], record)
             if offer is None or offer.closed_ns < copy.closed_ns:
                 return
-        if self._previous.get(number) == copy:
-            self._previous.drop(number)
+        if self.offered(number) == copy:
+            self._drop(number)
 
     # the holders
 
@@ -135,9 +148,9 @@ class Snapshots:
         while True:
             await trio.sleep(POLL_S)
             before, waiting = waiting, {*self._waiting()}
-            for copy in filter(self.is_own, self._previous.all()):
+            for number in list(self._taken):
                 with retrying_later("drop a snapshot"):
-                    await self._drop_if_fetched(copy.number)
+                    await self._drop_if_fetched(number)
             async for number in in_slices(sorted(before & waiting)):
                 with retrying_later("fetch a snapshot"):
                     await self._fetch(number)
