@@ -52,3 +52,20 @@ def test_job_uploads_after_its_code_is_replaced(tmp_path, monkeypatch, previous,
         wait_until(lambda: not task.node.pids(), "the end of all processes")
         assert (site.store / "step_2/w.pt").read_text() == "2\n"
         assert not list(task.node.run_dir.glob("job-*"))
+
+
+@pytest.mark.mount
+@pytest.mark.usefixtures("_nothing_left")
+def test_failed_job_releases_the_store_after_its_code_is_replaced(tmp_path, monkeypatch, previous):
+    release = install(tmp_path / "code", previous)
+    monkeypatch.setattr(
+        "tests.mount.run.lib.Script",
+        lambda words, server, **options: subprocess.Popen([*release, *words[1:]], **options),
+    )
+    with contextlib.closing(JobSite(tmp_path)) as site:
+        task = site.start(SAVE.format(1) + "echo ready; await end; exit 3", "--restart-follows")
+        task.until_printed("ready")
+        install(tmp_path / "code")
+        site.flag("end")
+        assert task.wait() == 3, task.output
+        assert site.is_released()
