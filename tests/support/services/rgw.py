@@ -39,7 +39,7 @@ START_ATTEMPTS = 3  # another process may have taken a port meanwhile
 PR_SET_PDEATHSIG = 1
 
 # Without mon client mode=crc the gateway never connects; without the paxos intervals creating a user takes 8 s, and
-# without tcp_nodelay a small GET 46 ms.
+# without tcp_nodelay a small GET 46 ms. With the usual 32 queues of garbage, an idle gateway takes 3% of a core.
 CONFIG = """\
 [global]
 fsid={fsid}
@@ -75,6 +75,7 @@ osd class update on start=false
 [client]
 rgw data={base}/rgw
 rgw frontends=beast endpoint=127.0.0.1:{port} tcp_nodelay=1 {tls}
+rgw gc max objs=1
 rgw gc obj min wait=1
 rgw gc processor period=2
 """
