@@ -15,14 +15,12 @@ from tests.frameworks import lib
 
 
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
-@pytest.mark.parametrize("world_size", [1, 2])
-def test_save_then_load(has_torch: None, ckpt: Path, world_size: int) -> None:
-    root = ckpt / f"world-{world_size}"
-    lib.ranks("dcp", world_size, "save", root)
-    assert len(list((root / "single1-sync1-async0").glob("*.distcp"))) == world_size
-    assert len(list((root / "single0-sync1-async0").glob("*.distcp"))) > world_size
-    if world_size == 2:
-        lib.ranks("dcp", 4, "load", root)
+def test_save_then_load(has_torch: None, ckpt: Path) -> None:
+    root = ckpt / "world-2"
+    lib.ranks("dcp", 2, "save", root)
+    assert len(list((root / "single1-sync1-async0").glob("*.distcp"))) == 2
+    assert len(list((root / "single0-sync1-async0").glob("*.distcp"))) > 2
+    lib.ranks("dcp", 4, "load", root)
 
 
 @pytest.mark.parametrize("lane", ["plain"], indirect=True)

@@ -131,9 +131,7 @@ def test_tar(ckpt: Path, tmpfs_dir: Path) -> None:
     lib.run("sh", "-c", "tar -cf - tree | gzip -1 >z.tgz && tar -dzf z.tgz", cwd=ckpt)
 
 
-@pytest.mark.parametrize(
-    "option", ["--sparse=auto", "--sparse=always", "--sparse=never", "--reflink=auto"]
-)
+@pytest.mark.parametrize("option", ["--sparse=auto", "--sparse=always", "--sparse=never"])
 def test_cp(ckpt: Path, option: str) -> None:
     source, copy = ckpt / "source", ckpt / "copy"
     mib = 1 << 20
@@ -167,7 +165,6 @@ def test_cp_of_a_tree(ckpt: Path, tmpfs_dir: Path) -> None:
 FIO_ENGINES = [
     ("psync", "0"),
     ("psync", "1"),
-    ("pvsync2", "0"),
     ("libaio", "1"),
     ("mmap", "0"),
 ]

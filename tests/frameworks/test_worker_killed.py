@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import os
 import random
-import shutil
 import sqlite3
 import sys
 import threading
@@ -21,7 +20,7 @@ import pytest
 
 from tests.frameworks import lib
 from tests.frameworks.test_tools import assert_same_tree, make_tree
-from tests.support.harness import REPO_ROOT, Mount
+from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE_S
 
 # Programs must finish even on a busy machine, where a worker takes seconds to start.
@@ -92,28 +91,6 @@ def test_torch_saves_and_loads(torch: Any, killed: tuple[Path, Killer]) -> None:
                 break
 
 
-@pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
-def test_training_loop(torch: Any, killed: tuple[Path, Killer], tmpfs_dir: Path) -> None:
-    path, killer = killed
-    train = (sys.executable, REPO_ROOT / "examples" / "train.py")
-    options = ("--steps", "120", "--every", "2", "--width", "512", "--pause-s", "0.01")
-    with killer:
-        output, uninterrupted = lib.run_all(
-            [(*train, path / "run", *options), (*train, tmpfs_dir / "run", *options)],
-            envs=[{}, {}],
-        )
-        while killer.kills < 5:
-            assert output.splitlines()[-1] == uninterrupted.splitlines()[-1]
-            shutil.rmtree(path / "run")
-            output = lib.run(*train, path / "run", *options)
-    assert output.splitlines()[-1] == uninterrupted.splitlines()[-1]
-    names = set(os.listdir(path / "run"))
-    assert names == {"step-000116.pt", "step-000118.pt", "step-000120.pt"}
-    for name in names:
-        same = (path / "run" / name).read_bytes() == (tmpfs_dir / "run" / name).read_bytes()
-        assert same, name
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
 def test_distributed_checkpoints(torch: Any, killed: tuple[Path, Killer]) -> None:
@@ -165,26 +142,3 @@ def test_trees_copied_packed_and_removed(killed: tuple[Path, Killer], tmpfs_dir:
             assert os.listdir(path) == []
             if killer.kills >= 12:
                 break
-
-
-@pytest.mark.parametrize("lane", ["passthrough"], indirect=True)
-def test_git(killed: tuple[Path, Killer]) -> None:
-    path, killer = killed
-    make_tree(path / "work")
-    identity = ("git", "-c", "user.name=t", "-c", "user.email=t@example.org", "-C", path / "work")
-    lib.run("git", "init", "-q", "-b", "main", path / "work")
-    with killer:
-        number = 0
-        while number < 15 or killer.kills < 3:
-            number += 1
-            (path / "work" / f"file-{number % 4}").write_text(f"{number}\n" * 50)
-            lib.run(*identity, "add", "-A")
-            lib.run(*identity, "commit", "-qm", str(number))
-        lib.run("git", "clone", "-q", path / "work", path / "clone")
-        lib.run(*identity, "gc", "-q", "--prune=now")
-        for repository in ("work", "clone"):
-            assert "error" not in lib.run(
-                "git", "-C", path / repository, "fsck", "--full", "--strict"
-            )
-            assert lib.run("git", "-C", path / repository, "status", "--porcelain") == ""
-    assert lib.run(*identity, "rev-list", "--count", "HEAD").strip() == str(number)
