@@ -2,6 +2,7 @@
 
 Tests with a fixture that mounts get the marker `mount`. Tests with a real object store or etcd get the markers
 `services` and `mount`. `--quick` leaves out these and the `slow` ones. Those marked `long` run only with `--long`.
+If no argument chooses tests, only the short tier runs (tests/tiers.txt).
 
 If a program or a privilege is missing, the test is skipped with the reason. With CI=true, every skipped test fails,
 unless it needs the git history.
@@ -15,7 +16,7 @@ import itertools
 import os
 import re
 import subprocess
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ from tests.support.services import rgw as rgw_module
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.rgw import Rgw
-from tests.support.tiers import LONG_VARIABLE
+from tests.support.tiers import LONG_VARIABLE, tier_of, tiers_in
 from tests.support.waiting import DEADLINE_S
 from tests.upgrade.installing import NO_HISTORY
 
@@ -48,7 +49,6 @@ MOUNT_FIXTURES = {
     "make_cluster",
 }
 GUARD_GRACE_S = 15.0  # after the timeout of a test, the guard kills the daemons of its mounts
-ONLY_LONG = pytest.StashKey[set[str]]()  # names of test functions that the default tier lacks
 
 _numbers = itertools.count()
 
@@ -59,6 +59,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--quick", action="store_true", help="only tests that need no root and little time"
     )
+    for tier, text in (("short", "only the short tier"), ("rest", "all but the short tier")):
+        parser.addoption(f"--{tier}", action="store_const", dest="tier", const=tier, help=text)
     parser.addoption("--long", action="store_true", help="also long series and benchmarks")
     parser.addoption(
         "--beyond-default", action="store_true", help="only tests that --long adds or prolongs"
@@ -90,6 +92,14 @@ def pytest_configure(config: pytest.Config) -> None:
         hypothesis.settings.load_profile("ci")  # fixed seeds, and no limits of time
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Saves each process the import of files that have no test of the tier."""
+    tier = _wanted_tier(config)
+    if tier and collection_path.match("test_*.py"):
+        return tier not in tiers_in(os.path.relpath(collection_path, config.rootpath)) or None
+    return None
+
+
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     places.parametrize(metafunc)
 
@@ -112,13 +122,19 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # else each full collection examines torch and ten thousand tests
 
 
-def _select_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
-    def names_of(chosen: Iterable[pytest.Item]) -> set[str]:
-        return {getattr(item, "originalname", item.name) for item in chosen}
+def _wanted_tier(config: pytest.Config) -> str | None:
+    """Returns "short" or "rest", or None for both."""
+    has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
+    has_choice = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf", "long"))
+    return config.getoption("tier") or (None if has_paths or has_choice else "short")
 
-    default = [item for item in items if not item.get_closest_marker("long")]
-    config.stash[ONLY_LONG] = names_of(items) - names_of(default)
-    chosen = items if config.getoption("--long") else default
+
+def _select_tier(config: pytest.Config, items: list[pytest.Item]) -> None:
+    chosen = items
+    if not config.getoption("--long"):
+        chosen = [item for item in chosen if not item.get_closest_marker("long")]
+    if tier := _wanted_tier(config):
+        chosen = [item for item in chosen if tier_of(item.nodeid) == tier]
     if config.getoption("--quick"):
         chosen = [
             item for item in chosen if not any(map(item.get_closest_marker, ("mount", "slow")))

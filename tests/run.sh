@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Runs all checks of this repository. Works on a fresh machine with apt and Python 3.11 or later, as root:
+# Runs the checks of this repository. Works on a fresh machine with apt and Python 3.11 or later, as root:
 #
-#     ./tests/run.sh                                 lint, types and the default tier of tests
+#     ./tests/run.sh                                 lint, types and the short tier of tests
+#     ./tests/run.sh --rest                          the other tests that CI runs, without lint and types
 #     ./tests/run.sh --quick                         only tests without root and /dev/fuse; installs no server, no torch
 #     ./tests/run.sh --shard=2/6                     a sixth of the tests; lint and types only in the first shard
-#     ./tests/run.sh --long                          also long random series and benchmarks
+#     ./tests/run.sh --long                          both tiers, and long random series and benchmarks
 #     ./tests/run.sh --long PART                     one part of the tests that --long adds (docs/CONTRIBUTING.md)
-#     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest
+#     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest; paths, -k and -m choose from both tiers
 #     ./tests/run.sh --platforms [PART...]           the release; other stores, etcd, Pythons, kernels (docs/limits.md)
 #     ./tests/run.sh --kubernetes                    the Helm chart on three real kubelets (docs/kubernetes.md)
 #
@@ -16,7 +17,7 @@
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
 #   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
 #   CKPTFS_TEST_WORKERS     number of pytest processes (default: two for each core, with --quick one; at most one for 2 GiB)
-#   CKPTFS_TEST_TIMEOUT_S   time limit for each of the two runs of pytest in seconds (default: 7200)
+#   CKPTFS_TEST_TIMEOUT_S   time limit for each run of pytest in seconds (default: 7200)
 set -euo pipefail
 
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -40,7 +41,7 @@ while (($#)); do
 done
 set -- "${arguments[@]}"
 has_lint=yes
-if [[ -n $part || ($* =~ --shard[=\ ]([0-9]+) && ${BASH_REMATCH[1]} != 1) ]]; then has_lint=; fi
+if [[ -n $part || " $* " == *" --rest "* || ($* =~ --shard[=\ ]([0-9]+) && ${BASH_REMATCH[1]} != 1) ]]; then has_lint=; fi
 timeout_s=${CKPTFS_TEST_TIMEOUT_S:-7200}
 unset CKPTFS_TEST_TIMEOUT_S # ckptfs would take it for a misspelt setting
 apart= # a run apart from the default suite: a package in tests/deploy
@@ -250,7 +251,6 @@ files=() # of a part
 
 lint() {
     local status=0 command
-    [[ -n $has_lint ]] || return 0
     for command in "ruff check ." "ruff format --check ." "mypy --strict fs replicator mount" "lint-imports --no-cache"; do
         say "$command"
         # shellcheck disable=SC2086 # the words of the command
@@ -259,16 +259,31 @@ lint() {
     return $status
 }
 
-prioritise_lint() {
-    [[ -n $has_lint && $EUID == 0 ]] || return 0 # only root can raise a priority again
-    renice "$1" -p "$lint_pid" >/dev/null 2>&1 || true
-    # shellcheck disable=SC2046 # one argument for each child
-    renice "$1" -p $(cat "/proc/$lint_pid/task/$lint_pid/children" 2>/dev/null) >/dev/null 2>&1 || true
+# The `timed` tests leave the cores half idle. A filler uses that time for work whose result does not depend on speed.
+filler_name='' filler_pid=''
+
+start_filler() {
+    filler_name=$1
+    shift
+    # It gets its own session, because Linux first divides the CPU time among sessions, and each daemon has one.
+    TMPDIR=$work CKPTFS_TEST_RUN=$work setsid "$@" >"$work/filler.log" 2>&1 &
+    filler_pid=$!
+    while kill -0 "$filler_pid" && ! kill -0 -- "-$filler_pid"; do sleep 0.01; done 2>/dev/null
+    renice_filler 19
 }
 
-finish_lint() {
-    wait "$lint_pid" || failed+=("lint or types")
-    cat "$work/lint.log"
+renice_filler() {
+    [[ $EUID == 0 ]] || return 0 # only root can raise a priority again
+    renice "$1" -g "$filler_pid" >/dev/null 2>&1 || true
+    { echo "$1" >"/proc/$filler_pid/autogroup"; } 2>/dev/null || true
+}
+
+finish_filler() {
+    [[ -n $filler_pid ]] || return 0
+    renice_filler 0 # a busy machine may have left it no time
+    say "$filler_name"
+    wait "$filler_pid" || failed+=("$filler_name")
+    tee -a "$work/pytest.log" <"$work/filler.log"
 }
 
 run_pytest() {
@@ -323,13 +338,17 @@ fi
 
 # Without --no-loadscope-reorder, files with few but long tests run last, while other processes are idle.
 in_parallel=(--timed=not -n "$workers" --dist loadfile --no-loadscope-reorder)
-lint >"$work/lint.log" 2>&1 &
-lint_pid=$!
+if [[ -n $has_lint ]]; then
+    start_filler "lint and types" bash -c "$(declare -f say lint); lint"
+elif [[ $* == --rest ]]; then
+    # A simulation can stand still until the timed tests end, so it gets a longer timeout.
+    start_filler simulations timeout --foreground --signal=INT --kill-after=60 "$timeout_s" \
+        python -m pytest tests/cluster/simulation --rest --timed=not -n $(((workers + 1) / 2)) --dist worksteal --timeout=1800
+    in_parallel+=(--ignore=tests/cluster/simulation)
+fi
 # Tests with real leases or short timeouts run one at a time.
-prioritise_lint 19 # it only takes the CPU time that they leave
 run_pytest --timed=only "$@"
-prioritise_lint 0 # a busy machine may have left it none
-finish_lint
+finish_filler
 run_pytest "${in_parallel[@]}" "$@"
 [[ -n $has_run ]] || failed+=("pytest (no tests ran)")
 check_leftovers || failed+=("leftovers")

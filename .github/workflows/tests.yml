@@ -22,4 +22,5 @@ jobs:
         with:
           fetch-depth: 0 # the tests of upgrades run earlier releases
           persist-credentials: false
-      - run: sudo --preserve-env=CI ./tests/run.sh --shard=${{ matrix.shard }}/${{ strategy.job-total }}
+      # The path chooses both the short tier and the rest.
+      - run: sudo --preserve-env=CI ./tests/run.sh tests --shard=${{ matrix.shard }}/${{ strategy.job-total }}

@@ -1,6 +1,7 @@
 """Tests that all tests named in SEMANTICS.md exist, and that it names every POSIX test.
 
 Each item of a list ends with a comment that names its tests. Semicolons separate the tests of different claims.
+tests/support/test_tiers.py checks in which tiers they run.
 """
 
 from __future__ import annotations
@@ -9,8 +10,6 @@ import ast
 import functools
 import re
 from pathlib import Path
-
-from tests.conftest import ONLY_LONG
 
 TESTS = Path(__file__).resolve().parents[1]
 DOCUMENT = TESTS.parent / "SEMANTICS.md"
@@ -32,6 +31,14 @@ def documented_names() -> set[str]:
     return set(re.findall(r"\b(?:test_|Test[A-Z])\w+", DOCUMENT.read_text()))
 
 
+def guarantees() -> list[str]:
+    text = re.sub(r"### Limits .*?\n#", "#", DOCUMENT.read_text(), flags=re.DOTALL)
+    items = re.findall(r"^- .*(?:\n  .*)*", text, re.MULTILINE)
+    assert len(items) > 100
+    assert "\n|" not in text, "write guarantees as items of a list"
+    return items
+
+
 def test_every_named_test_exists():
     missing = documented_names() - set().union(*map(names_in, TESTS.rglob("test_*.py")))
     assert not missing, f"SEMANTICS.md names tests that do not exist: {sorted(missing)}"
@@ -42,14 +49,3 @@ def test_every_posix_test_is_named():
     assert files
     missing = set().union(*map(names_in, files)) - documented_names()
     assert not missing, f"SEMANTICS.md does not name these tests: {sorted(missing)}"
-
-
-def test_every_guarantee_names_a_test_of_the_default_tier(pytestconfig):
-    text = re.sub(r"### Limits .*?\n#", "#", DOCUMENT.read_text(), flags=re.DOTALL)
-    guarantees = re.findall(r"^- .*(?:\n  .*)*", text, re.MULTILINE)
-    assert len(guarantees) > 100
-    assert "\n|" not in text, "write guarantees as items of a list"
-    default_tier = documented_names() - pytestconfig.stash[ONLY_LONG]
-    for guarantee in guarantees:
-        for claim in guarantee.partition("<!--")[2].split(";"):
-            assert default_tier.intersection(claim.split()), guarantee

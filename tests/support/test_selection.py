@@ -36,7 +36,7 @@ def test_each_file_is_in_exactly_one_long_part(request):
 
 def test_workflow_runs_each_file_in_exactly_one_shard():
     workflow = (ROOT / ".github/workflows/tests.yml").read_text()
-    assert "--shard=${{ matrix.shard }}/${{ strategy.job-total }}" in workflow
+    assert "run.sh tests --shard=${{ matrix.shard }}/${{ strategy.job-total }}" in workflow
     numbers = re.search(r"shard: \[(.*)\]", workflow)[1].split(", ")
     shards = [Shard.parse(f"{number}/{len(numbers)}") for number in numbers]
     files = suite_files()

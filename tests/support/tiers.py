@@ -1,14 +1,48 @@
-"""Lets a test do more in the tier `--long` than in the default one. tests/conftest.py selects the tests of a tier."""
+"""Divides the default tier into the short tier and the rest, and lets a test do more with `--long`.
+
+tests/conftest.py selects the tests of a tier.
+"""
 
 from __future__ import annotations
 
+import functools
 import os
+from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
 
 T = TypeVar("T")
 LONG_VARIABLE = "CKPTFS_TEST_LONG"
+TABLE = Path(__file__).resolve().parents[1] / "tiers.txt"
+
+
+@functools.cache
+def listed_tiers() -> dict[str, str]:
+    """Returns the tier of each file, function and case that tests/tiers.txt names."""
+    tiers = {}
+    for line in TABLE.read_text().splitlines():
+        if line and not line.startswith("#"):
+            tier, _, name = map(str.strip, line.partition(" "))
+            if tier not in ("short", "rest") or name in tiers:
+                raise pytest.UsageError(f"{TABLE}: {line!r}: name a test once, after short or rest")
+            tiers[name] = tier
+    return tiers
+
+
+def names_of(test_id: str) -> tuple[str, str, str]:
+    """Returns the names of a case, of its function and of its file."""
+    return test_id, test_id.partition("[")[0], test_id.partition("::")[0]
+
+
+def tier_of(test_id: str) -> str:
+    """Returns "short" or "rest" for a test that is not marked `long`."""
+    return next(filter(None, map(listed_tiers().get, names_of(test_id))), "short")
+
+
+def tiers_in(file: str) -> set[str]:
+    listed = (tier for name, tier in listed_tiers().items() if name.startswith(f"{file}::"))
+    return {tier_of(file), *listed}
 
 
 def by_tier(default: T, long: T) -> T:
