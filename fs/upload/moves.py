@@ -21,7 +21,7 @@ from bisect import bisect
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
-from fs.checkpoints.records import SMALL_BYTES
+from fs.checkpoints.records import SMALL_BYTES, may_hold_weights
 from fs.keeper.writers import KnownWriters
 from fs.metadata.object_table import SEPARATOR, StoredObject
 from fs.metadata.paths import paths_above
@@ -35,6 +35,7 @@ from fs.types import InodeNumber
 from fs.upload.context import TransferContext
 from fs.upload.differences import Difference, Version
 from fs.upload.plan import PathSet
+from fs.upload.synced_order import is_plain_log
 
 TICK_NS = 10**7  # of the clock that stamps files
 MAX_DIRECTORIES = 1024  # of one cut; further ones change file by file
@@ -156,6 +157,12 @@ class MovePlanner:
                 await self._place(key)
         async for key in in_slices(tops):
             await self._place(key)
+        for key in self._vacating.keys() & self._job.into.keys() & self._job.out_of.keys():
+            # The cut lies between `mv last prev` and `mv tmp last`, so last/ stays until prev/ has come.
+            group, due_ns = self._vacating[key], self._moved_ns.get(self._job.out_of[key].key, 0)
+            if group.at_ns < due_ns and not self._is_refilled(key):
+                self.groups.remove(group)
+                self.groups.append(group._replace(at_ns=due_ns))
         await self._rename_files(files)
 
     def _outer_and_early_first(self, key: str) -> tuple[int, int, str]:
@@ -305,13 +312,27 @@ class MovePlanner:
                 self._add(MoveGroup(at_ns, [self._discard(source.key, source.key, stale)]))
             at_ns += not unstored
         elif not (renamed or old):
-            times_ns = [one.new.attr.ctime_ns for one in contents if one.new]
-            at_ns, end_ns = min(times_ns), max(times_ns)
-            synced = self._synced[bisect(self._synced, (at_ns,)) : bisect(self._synced, (end_ns,))]
-            is_interleaved = any(not name.startswith(key) for _, name in synced)
-            if is_interleaved and not top.checkpoint:
-                return  # done/2 must not come with done/1, before data/2
+            if (due_ns := self._time_of_new(top, contents)) is None:
+                return
+            at_ns = due_ns
         await self._make_directory(key, at_ns, replaced, renamed.source if renamed else "")
+
+    def _time_of_new(self, top: Difference, contents: list[Difference]) -> int | None:
+        """Returns when a directory appears that the job has filled in its place. None: no single time is right."""
+        times_ns = {one.key: one.new.attr.ctime_ns for one in contents if one.new}
+        at_ns, end_ns = min(times_ns.values()), max(times_ns.values())
+        synced = self._synced[bisect(self._synced, (at_ns,)) : bisect(self._synced, (end_ns,))]
+        is_interleaved = any(key not in times_ns for _, key in synced)
+        if top.checkpoint:
+            # step_2/ follows all that was synced before its last weights.
+            weights = (one for one in contents if may_hold_weights(one.key, one.size))
+            last_ns = max((times_ns[one.key] for one in weights), default=at_ns)
+            return last_ns if is_interleaved else at_ns
+        if any(one.is_stepwise for one in contents):
+            # Each file elsewhere may rely on a part of out/traj.xtc.
+            others = (one for one in self._arrivals.values() if one.key not in times_ns)
+            is_interleaved |= any(one.key[-1] != "/" and not is_plain_log(one) for one in others)
+        return None if is_interleaved else at_ns  # done/2 must not come with done/1, before data/2
 
     def _is_recycled(self, key: str) -> bool:
         """Returns whether the job has overwritten all files of an old directory, and then swapped it in."""

@@ -282,10 +282,7 @@ def check_plain_directory(habit, tmp_path):
     ("kind", "seed"),
     mostly_long(list(itertools.product(KINDS, range(1, 9))), *((kind, 1) for kind in KINDS)),
 )
-def test_job_resumes_from_each_state_of_the_directory(request, tmp_path, kind, seed):
-    if (kind, seed) == ("chain", 6):
-        reason = "a cut between two renames of a chain shows an older whole save first for a moment"
-        request.applymarker(pytest.mark.xfail(strict=True, reason=reason, raises=AssertionError))
+def test_job_resumes_from_each_state_of_the_directory(tmp_path, kind, seed):
     plain = {"nodes": 1, "pauses_in_save": False} if seed == 1 else {}
     check_plain_directory(SavingHabit(kind, seed, **plain), tmp_path)
 
