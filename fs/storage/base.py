@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
 
 from fs.errors import CkptfsError
+from fs.storage.checksums import Digests
 
 # Keys below this name belong to the store itself. No file can have them, and only a listing of a prefix below it
 # shows them.
@@ -318,6 +319,8 @@ class OpenFile(Protocol):
     """See fs.storage.directory.open_object. *info*: the object at the time of the open."""
 
     info: ObjectInfo
+
+    def is_beginning(self, tail: bytes, wanted: Digests) -> bool: ...
 
     def is_damaged(self) -> bool: ...
 

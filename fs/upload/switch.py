@@ -18,7 +18,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
-from fs.checkpoints.names import is_log
 from fs.checkpoints.records import SMALL_BYTES, may_hold_weights, replace, series_id
 from fs.keeper.book import KeptSeries
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
@@ -45,6 +44,7 @@ from fs.upload.plan import Plan, make_plan
 from fs.upload.remains import Remains
 from fs.upload.scheduler import KEPT
 from fs.upload.switch_order import SwitchStep, order_steps
+from fs.upload.synced_order import is_plain_log
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -221,6 +221,8 @@ class Switch:
     async def _prepare(self, plan: Plan) -> list[SwitchStep]:
         """Finds the moves, fills the new directories, and returns all steps."""
         job, rest = JobRenames(), plan
+        if self._directory and len(plan.uploads) > 1:
+            await self._check_appends(self._directory, plan.uploads)
         planner = MovePlanner(self._transfer, {}, job, self)
         if self._directory and plan.uploads and len(plan.uploads + plan.first + plan.last) > 1:
             await job.read(self._publisher.differences.book.writers)
@@ -239,6 +241,36 @@ class Switch:
                     self._appended[found.key] = offset
         order = partial(order_steps, backups=planner.backups)
         return await run_in_thread(order, rest, planner.groups, job)
+
+    async def _check_appends(self, directory: PlainDirectory, uploads: list[Difference]) -> None:
+        """Finds the outputs that were edited unseen. Their appends would fail when other names have changed already."""
+        writer, edited_sizes = self._publisher.writer, [0]
+
+        async def check(found: Difference) -> None:
+            key, old, new = found.key, found.old, found.new
+            if not (old and new and writer.append_offset(key, new.attr) == old.size):
+                return
+            if found.size <= SMALL_BYTES or found.size - old.size > MAX_OUTPUT_BYTES:
+                return  # the intent has all of its bytes, or none
+
+            def is_edited() -> bool:
+                with contextlib.suppress(StoreError, OSError):  # the append deals with all errors
+                    file = directory.open_object(key)
+                    return file.info.etag == old.etag and not file.is_beginning(lines.tail, digests)
+                return False
+
+            with contextlib.suppress(SnapshotOutdated):
+                lines, digests = await self._round.new_lines(key, new, old.size)
+                if await self._transfer.caller.attempt(key, "reading", is_edited):
+                    writer.note_rewritten(key)
+                    edited_sizes.append(found.size)
+
+        outputs = [
+            one async for one in in_slices(uploads) if one.is_output and not is_plain_log(one)
+        ]
+        await for_each(outputs, check, self._requests)
+        if max(edited_sizes) > self._transfer.sizes.single_put_bytes:
+            raise SnapshotOutdated("an output must be sent in parts")
 
     async def _plan_moves(
         self, plan: Plan, job: JobRenames, *, may_hide: bool = True
@@ -419,12 +451,13 @@ class Switch:
                 continue
             changes += map(self._deletion, step.first)
             async for found in in_slices(step.uploads):
+                may_be_lost = _may_be_lost(found) and not self._is_renamed(found)
                 # Slurm may add to a log, and the next owner would take that for a user's change
-                if not found.has_new_contents or (_may_be_lost(found) and is_log(found.key)):
+                if not found.has_new_contents or (may_be_lost and is_plain_log(found)):
                     continue
                 if (change := await self._creation(found)) is not None:
                     changes.append(change)
-                elif _may_be_lost(found):
+                elif may_be_lost:
                     continue
                 elif found.is_output and not moves:
                     early = number  # the next owner could not go on behind it
@@ -437,6 +470,11 @@ class Switch:
                 if not (is_moving or found.key.startswith(HIDDEN + "/")):
                     changes.append(self._deletion(found))
         return early, Intent.of(moves, (*changes, *later), is_whole=True)
+
+    def _is_renamed(self, found: Difference) -> bool:
+        """Returns whether the store has the beginning of an output under another name, which the cut may remove."""
+        assert found.new is not None
+        return any(row.key != found.key for row in self._objects.of(found.new.attr.ino))
 
     async def _later_deletions(self, plan: Plan) -> tuple[NameChange, ...]:
         """Returns the steps that remove the replaced checkpoints, pointers first."""
@@ -489,7 +527,6 @@ class Switch:
         if ready := await self._round.parts_of(found):
             return replace(change, meta=metadata_of(attr, ready.digests), upload_id=ready.upload_id)
         offset = self._appended.get(found.key)
-        # Only the store can tell whether a file has just grown. So a small one brings all its bytes.
         if offset is not None and attr.size > SMALL_BYTES and self._has_room(attr.size - offset):
             lines, digests = await self._round.new_lines(found.key, found.new, offset)
             return replace(change, meta=metadata_of(attr, digests), data=lines.tail, offset=offset)
@@ -516,7 +553,7 @@ def _needs_intent(moves: int, plans: list[Plan], later: int) -> bool:
     """Returns whether a kill between two requests could leave a part of a save, or a change without synced bytes."""
     uploads = (found for plan in plans for found in plan.uploads)
     files = [found for found in uploads if found.has_new_contents and not found.key.endswith("/")]
-    files = [found for found in files if found.is_synced or not is_log(found.key)]
+    files = [found for found in files if not is_plain_log(found)]
     deleted = sum(
         not one.key.startswith(SPARE) for plan in plans for one in (*plan.first, *plan.last)
     )

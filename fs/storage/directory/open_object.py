@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from fs.storage.base import ObjectInfo
+from fs.storage.checksums import Digests
 from fs.storage.directory.appending import has_checksums
 from fs.storage.directory.attributes import version_of
 from fs.storage.object_metadata import parse_metadata
@@ -26,6 +27,10 @@ class OpenObject:
             return False
         is_intact = has_checksums(self._fd, self.info._replace(meta={}), b"", digests)
         return not (is_intact or self._is_edited())
+
+    def is_beginning(self, tail: bytes, wanted: Digests) -> bool:
+        """Returns whether the file would have the *wanted* checksums if *tail* were appended."""
+        return has_checksums(self._fd, self.info, tail, wanted)
 
     def _is_edited(self) -> bool:
         return version_of(os.fstat(self._fd)) != self._version
