@@ -33,14 +33,19 @@ def small_names(save: Save, before: Save | None) -> list[str]:
 def learn_habit(save: Save, before: Save | None, names: Counter[str]) -> None:
     """Sets the habit of a complete save, which has *names* now. *before*: its predecessor."""
     save.names = save.names | names
+    files = filter(None, map(save.listing.files.get, names))
+    times_ns = {file.key: file.mtime_ns for file in files if file.key not in save.written}
+    save.named_ns = times_ns | save.named_ns
     save.is_learned = True
     if before is None:
         save.follows_deletion = True  # the second save alone shows this part of the habit
         return
     directories = before.checkpoint.directories if before.checkpoint else ()
     save.follows_deletion |= save.listing.has_replaced(directories)
+    # A file that was written once between two quick saves is near to both.
+    single = {key for key, _ in times_ns.items() & before.named_ns.items()} - {*before.habit.names}
     save.habit = Habit(
-        tuple(sorted((save.names & before.names).elements())),
+        tuple(sorted(((save.names & before.names) - Counter(single)).elements())),
         max(each.last_ns - each.first_ns for each in (save, before)),
         save.follows_deletion and before.follows_deletion,
     )

@@ -13,9 +13,9 @@ import re
 from collections.abc import Callable
 
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import has_weights_suffix, is_staged, without_ranks
+from fs.checkpoints.names import has_weights_suffix, is_log, is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, replace
-from fs.keeper.book import KeptSeries, SeriesBook
+from fs.keeper.book import KeptSeries, SeriesBook, directory_of
 from fs.keeper.site import Names
 from fs.metadata.usage import FileUse
 from fs.policy.rules import is_commit
@@ -103,7 +103,11 @@ async def sparing_outputs(
         if len(synced) == len(keys) and not any(one.is_data or is_lost(one) for one in synced):
             return UndoRefusal(f"{first.key} was synced, and no weights have followed it")
         directories = tuple(key for key in keys if key.endswith("/"))
-        for key in _changed_since(book, names, series, first):
+        # progress.json may go back by several versions.
+        back_ns = next((old.mtime_ns for old, _ in plan.restored if old.key == first.key), 0)
+        times_ns = (one.replaced_ns or 0 for one in decision.writes if one.key == first.key)
+        since_ns = min((at_ns for at_ns in times_ns if at_ns > back_ns), default=first.mtime_ns)
+        for key in await _changed_since(book, names, series, first, since_ns):
             if key in outputs or not (key in keys or key.startswith(directories)):
                 return UndoRefusal(f"{first.key} was synced before {key} changed, which would stay")
     restored = tuple(one for one in plan.restored if one[0].key not in outputs)
@@ -123,19 +127,22 @@ def _is_result(book: SeriesBook, file: SavedFile) -> bool:
     return file.size > 0 and not (is_marker or is_part)
 
 
-def _changed_since(
-    book: SeriesBook, names: Names, series: KeptSeries, synced: SavedFile
+async def _changed_since(
+    book: SeriesBook, names: Names, series: KeptSeries, synced: SavedFile, since_ns: int
 ) -> list[str]:
-    """Returns the files that the writer of a file has finished after it, and the later synced outputs beside it."""
+    """Returns the files that the writer of a file has finished after a time, and the later synced outputs beside it."""
     keys = {
         write.key
         for author in book.writers.authors([synced])
         for write in author.writes
         if write.kind is not Kind.DELETE and not write.is_open and not is_staged(write.key)
     }
-    for save in series.history.current.values():
-        outputs = filter(None, map(names.find, save.listing.outputs))
-        keys.update(file.key for file in outputs if FileUse.SYNCED in names.usage_of(file))
+    homes = directory_of(synced.key), *series.record.homes
+    async for ino in in_slices(names.changed_since(since_ns)):
+        for file in names.names_of(ino):
+            is_near = directory_of(file.key) in homes and FileUse.SYNCED in names.usage_of(file)
+            if is_near and (is_log(file.key) or is_output(book, names, file)):
+                keys.add(file.key)
     files = filter(None, map(names.find, sorted(keys)))
-    later = (one for one in files if one.mtime_ns > synced.mtime_ns and not one.key.endswith("/"))
+    later = (one for one in files if one.mtime_ns > since_ns and not one.key.endswith("/"))
     return [file.key for file in later]

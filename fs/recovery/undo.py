@@ -486,6 +486,8 @@ class _Undo:
         may_leave &= self._decision.is_first or not scene.group_of(self._decision.key)
         if not (weights or may_leave):
             raise _Impossible("no earlier save has a copy")
+        if deleted := self._deleted_for_good(after):
+            raise _Impossible(f"it has deleted {deleted}, which cannot return")
         for key in self._restored.keys() & scene.now.keys():
             now = scene.now[key]
             if now.mtime_ns == self._restored[key].mtime_ns and not scene.is_lost(now):
@@ -509,6 +511,17 @@ class _Undo:
             is_of_series=kept is not None,
             path_ns=saved.mtime_ns if saved else 0,
         )
+
+    def _deleted_for_good(self, after: Mapping[str, SavedFile]) -> str:
+        """Returns buffer_1.pt if the job has deleted it after a whole buffer_2.pt, and would be left with neither."""
+        staying, leaving = set(map(role_in_job, after)), set()
+        for write in self._writes:
+            if write.kind is Kind.DELETE and write.role in leaving and write.role not in staying:
+                return write.key
+            now = self._aside.get(write.key)
+            if now and now.is_data and not (write.is_open or self._scene.is_lost(now)):
+                leaving.add(write.role)
+        return ""
 
     def _prominence(self, file: SavedFile) -> tuple[int, ...]:
         """Ranks the files by which a user may know the save that the job resumes from."""

@@ -306,7 +306,8 @@ class SafeStore(StoreTargets):
             if is_outdated and (is_unfinished or not state.rounds):
                 state.is_marked, state.facts = None, _facts_of_mark(series)
                 manifest = replace(self._manifest(series.record), habit=series.history.habit)
-                mark = replace(manifest, begun_ns=series.begun_ns) if is_unfinished else None
+                manifest = replace(manifest, begun_ns=series.begun_ns, outputs=_outputs_of(series))
+                mark = manifest if is_unfinished else None
                 if await self._write(unfinished_key(series.record.name), mark) or not mark:
                     state.is_marked = is_unfinished
 
@@ -426,6 +427,12 @@ class SafeStore(StoreTargets):
         """Takes over the safe checkpoint of an earlier mount."""
         manifest = await self._read(manifest_key(series.record.name))
         mark = manifest and await self._read(unfinished_key(series.record.name))
+        if manifest and mark and (outputs := set(mark.outputs)):
+            files = tuple(file for file in manifest.files if file.path not in outputs)
+            manifest = replace(manifest, files=files)
+            await self._write(
+                manifest_key(series.record.name), manifest
+            )  # the next mark lacks them
         if not series.changed_ns:
             await series.reviewed.next.wait()
         manifest = manifest or await self._write_first_manifest(series)
@@ -542,8 +549,16 @@ def _has_no_checkpoint(series: KeptSeries) -> bool:
     return series.is_released or is_empty
 
 
+def _outputs_of(series: KeptSeries) -> tuple[str, ...]:
+    """Returns the files of the safe checkpoint that are outputs now. A new mount cannot see how they were written."""
+    safe, save = series.record.store.safe, series.history.current.get("")
+    if safe is None or save is None or not save.listing.outputs:
+        return ()
+    return tuple(file.key for file in safe.files if file.key in save.listing.outputs)
+
+
 def _facts_of_mark(series: KeptSeries) -> object:
     """Returns the facts whose change makes the mark of a series outdated."""
     record, names = series.record, series.history.habit.names
-    of_fixed_names = names, record.outlived_ns, record.parts, series.begun_ns
+    of_fixed_names = names, record.outlived_ns, record.parts, series.begun_ns, _outputs_of(series)
     return record.accepted_ns, record.is_fixed and of_fixed_names

@@ -90,3 +90,25 @@ def test_a_synced_result_stays_without_its_save(name, stays):
         assert "run/step_4/model.pt" not in tree and (key in tree) == stays
 
     run(story, **ALONE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("output", ["rows.dat", "rows.jsonl"])
+@pytest.mark.parametrize("order", ["output state", "state output", "state pause output state"])
+def test_a_synced_state_stays_with_a_later_synced_output(output, order):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        fh = await job._process(0).open(f"run/{output}", os.O_APPEND)
+        for step in "1234":
+            for word in "pause", *(order if step == "4" else "output state").split():
+                await cluster.sleep(20 if word == "pause" else 0.02)
+                if word == "state":
+                    await job._process(0).write_and_sync("run/state.json", step.encode())
+                elif word == "output":
+                    node.append(fh, b"row\n")
+                    await node._call(lambda: node._vfs.fsync(fh))
+            await job.play(SAVES["numbered"].replace("#", step) + "..." * (step == "4"))
+        await job.play("!kill 3s")
+        assert await node.read("run/state.json") == (b"3" if order == "output state" else b"4")
+
+    run(story, **ALONE)
