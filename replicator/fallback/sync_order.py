@@ -145,8 +145,10 @@ class SyncOrder:
         if not open_files.may_hide_stores(ino) or ino in open_files.shared_memory:
             return False
         attr, stamp = index.attr(ino), open_files.stamp(ino)
-        if attr is None or stamp is None or not 0 < attr.size == stamp.size:
+        if attr is None or stamp is None or not stamp.size:
             return False
+        if attr.size != stamp.size:
+            return not attr.size and self._may_be_new_array(ino)
         if FileUse.OUTPUT in usage_of(index, ino):
             return True
         is_sized = (
@@ -155,6 +157,14 @@ class SyncOrder:
             or self._requests.has_waited(ino)
         )
         return is_sized and not any(map(is_part_of_save, self._paths.current_keys(ino)))
+
+    def _may_be_new_array(self, ino: int) -> bool:
+        """Returns whether a program may have filled a new file in order to map it. mkstemp uses O_EXCL."""
+        record, flags = self._locations.record(ino), self._open_files.writer_flags(ino)
+        if (record is not None and record.size) or flags & (os.O_EXCL | os.O_APPEND):
+            return False
+        keys = self._paths.current_keys(ino)
+        return not any(is_part_of_save(key) or self._is_save_name(key) for key in keys)
 
     def _precedes(self, ino: int, changed: int, uid: int) -> bool:
         attr = self._inodes.index.attr(ino)

@@ -76,3 +76,16 @@ def test_o_sync_beside_an_earlier_open_is_ordered_on_its_node():
         assert await file.is_on(other)
 
     run(story)
+
+
+@pytest.mark.parametrize("name", ["md.npy", "model.h5"])
+def test_a_change_waits_for_a_filled_array_but_for_no_save(name):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = await SyncedFile(writer, name, has_passthrough=True).begin(EDIT | os.O_TRUNC)
+        await file.write(1000, at=0, call="store")
+        await writer.makedirs("run/done")
+        await lose(cluster, writer)
+        assert await file.is_on(other) == (name == "md.npy")
+
+    run(story)
