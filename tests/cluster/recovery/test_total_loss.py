@@ -2,9 +2,11 @@
 
 import os
 import shutil
+import time
 
 import pytest
 
+from fs.recovery.comparison import DUE_NS
 from tests.cluster.recovery.jobs import (
     JOBS,
     UNDONE,
@@ -65,6 +67,24 @@ def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single
     save_all([new, new], 3)
     wait(new)
     assert {job.resume([store] * 2) for job in JOBS} == {3}
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    raises=FileNotFoundError, reason="a newer fixed name keeps step_3, although it goes back itself"
+)
+def test_half_a_save_after_a_pause_is_set_aside(nodes, start_single, store):
+    nodes.options = ("--durable", f"file://{store}")
+    ranks = list(map(nodes.add, "ab"))[::-1]
+    for step in (1, 2):
+        save_all(ranks, step)
+        wait(ranks[0])
+    time.sleep(DUE_NS / 1e9 + 1)
+    save_all(ranks, 3, finishes=False)
+    wait_for_first_ranks(ranks[0], store, 3)
+    for mount in ranks:
+        mount.kill_supervisor()
+    assert resume_all([start_single()] * 2) == {2}
 
 
 def test_a_cold_mount_protects_the_checkpoint_that_it_finds(start_single, store):
