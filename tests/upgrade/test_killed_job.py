@@ -6,6 +6,7 @@ import contextlib
 import math
 import os
 import shutil
+import signal
 import subprocess
 
 import pytest
@@ -21,12 +22,17 @@ from tests.upgrade.installing import RELEASE_0_5, install
 pytestmark = [pytest.mark.mount, pytest.mark.services, pytest.mark.usefixtures("_nothing_left")]
 
 FILE_BYTES = 20 * MIB
+SHARDS = 100
 CRAWL_MIB_S = 0.25  # a kill can take many seconds on a busy machine
 TOOLS = f"""
 save() {{ mkdir -p $folder; for f in model optim; do yes $f $1 | head -c {FILE_BYTES} > $folder/$f.data; done
     echo $1 > $folder/step.txt; printf $folder > latest; }}
 numbered() {{ folder=step_$1; save $1; }}
 in_place() {{ folder=last; save $1; }}
+# Weights stay open during all of this save, so that no cut divides it.
+sharded() {{ mkdir -p last; {{ yes ema $1 | head -c {2 * MIB}
+    yes r $1 | head -c {SHARDS * 4096} | split -b 4096 --additional-suffix=.rng - last/
+    in_place $1; }} > last/ema.bin; }}
 look() {{ find . -name .ckptfs-tier -prune -o -type f -exec cksum {{}} + | sort; }}
 """
 CASES = [
@@ -84,6 +90,26 @@ class Run:
         kill(self._tasks)
         self._store.limit(math.inf)
 
+    def kill_in_second_switch(self):
+        """Lets the store work in short steps, so that it stands still between the look and the kill."""
+
+        def stop_if_mixed():
+            with self._store.paused():
+                if is_mixed := len(self.saves_of_shards()) > 1:
+                    for task in self._tasks:
+                        task.signal_all(signal.SIGSTOP)
+                return is_mixed
+
+        self._store.limit(CRAWL_MIB_S)
+        self._site.flag("go")
+        self._tasks[0].until_printed("second\n")
+        self._store.limit(math.inf)
+        wait_until(stop_if_mixed, "the middle of the switch", interval_s=0.01)
+        kill(self._tasks)
+
+    def saves_of_shards(self):
+        return {path.read_bytes().split()[1] for path in self.stored.glob("last/*.rng")}
+
     def stored_bytes(self):
         total = 0
         for path in paths_below(self.stored):
@@ -125,6 +151,16 @@ def test_job_killed_during_an_upload_resumes(run, save, before, after):
     run.check_resume(
         save, after, f"{save} 1; {save} 2" if set(before) & set(after) else f"{save} 1"
     )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("after", "ab")
+def test_switch_in_which_the_release_was_killed_is_finished(run, after):
+    run.store_first_save("sharded", "a")
+    run.kill_in_second_switch()
+    assert run.saves_of_shards() == {b"1", b"2"}
+    assert list(run.stored.glob(".ckptfs-tier/manifests/intents/*"))
+    run.check_resume("sharded", after, "sharded 2")
 
 
 @pytest.mark.long
