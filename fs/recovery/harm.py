@@ -10,8 +10,10 @@ Invariants:
 from __future__ import annotations
 
 import itertools
+import posixpath
 from collections import Counter, defaultdict
 
+from fs.checkpoints.learning import without_part
 from fs.checkpoints.names import is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.recovery.bursts import MIN_PAUSE_NS, Burst, under_final_names
@@ -160,7 +162,9 @@ def _staying_part(decision: Decision, undone: set[Write]) -> Write | None:
         return None
     # The slots a.pt and b.pt take turns too, but they end alike.
     has_ending = any(other.ending for other in earlier if role in other.kind)
-    return part if has_ending or are_parts([part, *own]) else None
+    folders = {posixpath.dirname(f"run/{one.key}") for one in (part, *own)}
+    is_in_parts = len(folders) > 1 and len(set(map(without_part, folders))) == 1
+    return part if has_ending or is_in_parts or are_parts([part, *own]) else None
 
 
 def _undone_ending(

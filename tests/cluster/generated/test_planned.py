@@ -81,6 +81,16 @@ def test_an_irregular_job_keeps_its_finished_save(name):
     assert not KilledJob(kind, seed).faults(done)
 
 
+@pytest.mark.parametrize(
+    ("kind", "seed", "done"), [("uneven", 310128, 18), ("two-kinds", 310046, 20)]
+)
+def test_a_torn_file_stays_with_the_first_half_of_its_save(request, kind, seed, done):
+    if kind == "two-kinds":
+        reason = "the job has deleted its only whole save, and the torn file no longer stops it"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    assert KilledJob(kind, seed).faults(done) == [NO_RESUME]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", HARMED)
 def test_the_keeper_leaves_an_irregular_job_its_save(name):
