@@ -39,11 +39,23 @@ def harm_of(decision: Decision, group_of: GroupOf) -> str:
         return ""
     if change := _staying_opening(decision, files, undone) or _staying_part(decision, undone):
         return f"{change.key} may belong to that save, and would stay"
+    if decision.is_new_name and (change := _deleted_weights(job.saves[:-1])):
+        return f"its job had deleted {change.key} before, and might start anew"
     if change := _overtaking_change(job.saves, undone):
         return f"its process has changed {change.key} since, and that would stay"
     if change := _end_of_finished_save(decision, files, undone):
         return f"{change.key} has ended a whole save before that, which would be undone too"
     return ""
+
+
+def _deleted_weights(saves: list[Burst]) -> Write | None:
+    """Returns the step_2.pt of the last save, if that has also deleted it, and has left none like it."""
+    if not saves:
+        return None
+    save = saves[-1]
+    deleted = {write.key for write in save.writes if write.kind is Kind.DELETE}
+    weights = (one for one in save.writes if one.is_data and one.role not in save.kind)
+    return next((one for one in weights if one.kind is Kind.FILE and one.key in deleted), None)
 
 
 def _overtaking_change(saves: list[Burst], undone: set[Write]) -> Write | None:

@@ -82,12 +82,10 @@ def test_an_irregular_job_keeps_its_finished_save(name):
 
 
 @pytest.mark.parametrize(
-    ("kind", "seed", "done"), [("uneven", 310128, 18), ("two-kinds", 310046, 20)]
+    ("kind", "seed", "done"),
+    [("uneven", 310128, 18), ("two-kinds", 310046, 20), ("two-kinds", 320036, 37)],
 )
-def test_a_torn_file_stays_with_the_first_half_of_its_save(request, kind, seed, done):
-    if kind == "two-kinds":
-        reason = "the job has deleted its only whole save, and the torn file no longer stops it"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+def test_a_torn_file_stays_with_the_first_half_of_its_save(kind, seed, done):
     assert KilledJob(kind, seed).faults(done) == [NO_RESUME]
 
 
