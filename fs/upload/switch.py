@@ -40,6 +40,7 @@ from fs.upload.differences import Difference, Differences, Version
 from fs.upload.moves import JobRenames, MovePlanner, moved_row
 from fs.upload.multipart import CompletedParts
 from fs.upload.object_writer import MovedObject, ObjectWriter
+from fs.upload.open_outputs import OpenOutputs
 from fs.upload.plan import Plan, make_plan
 from fs.upload.remains import Remains
 from fs.upload.scheduler import KEPT
@@ -58,6 +59,7 @@ class SwitchOwner(Protocol):
     transfer: TransferContext
     writer: ObjectWriter
     differences: Differences
+    outputs: OpenOutputs
     remains: Remains
     deletions: EarlyDeletions
     unmovable: set[str]
@@ -239,7 +241,8 @@ class Switch:
                 offset = self._publisher.writer.append_offset(found.key, found.new.attr)
                 if offset is not None and found.old == self._objects.get(found.key):
                     self._appended[found.key] = offset
-        order = partial(order_steps, backups=planner.backups)
+        open_keys = self._publisher.outputs.open_keys()
+        order = partial(order_steps, backups=planner.backups, open_keys=open_keys)
         return await run_in_thread(order, rest, planner.groups, job)
 
     async def _check_appends(self, directory: PlainDirectory, uploads: list[Difference]) -> None:

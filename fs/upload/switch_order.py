@@ -33,9 +33,11 @@ def order_steps(
     job: JobRenames,
     *,
     backups: Collection[str],
+    open_keys: Collection[str] = (),
 ) -> list[SwitchStep]:
     """Divides a plan into steps. *backups*: see fs.upload.moves."""
     moved_ns = {key: group.at_ns for group in groups for key in _keys_of(group)}
+    renamed_ns = sorted(one.at_ns for one in groups if not _keys_of(one)[0].endswith("/"))
 
     def free_ns(key: str) -> int:
         """Returns the time of the last rename that a key must wait for, or 0."""
@@ -49,8 +51,10 @@ def order_steps(
         at_ns = event.new.attr.ctime_ns
         if after_ns := free_ns(event.key):
             return max(at_ns, after_ns), 2, event.number
-        if is_private_directory(event.new.attr.mode) or event.key in backups:
+        if is_private_directory(event.new.attr.mode):
             return 0, 0, event.number
+        if event.key in backups:
+            return min([at_ns, *renamed_ns[:1]]), -1, event.number
         at_ns = min(at_ns, event.since_ns) if event.is_stepwise else at_ns
         return at_ns, 0 if may_hold_weights(event.key, event.size) else 2, event.number
 
@@ -66,7 +70,9 @@ def order_steps(
             last.append(found)
         elif database_key(found.key) in keys:
             sidecars.append(found)
-        elif found.is_stepwise and not _is_written_once(found) and not free_ns(found.key):
+        elif (
+            found.is_stepwise and not _is_written_once(found, open_keys) and not free_ns(found.key)
+        ):
             (grown if found.old is None or found.size > found.old.size else edited).append(found)
         else:
             timed.append(found)
@@ -87,10 +93,11 @@ def order_steps(
     return _as_steps(plan._replace(first=first), waves, free_ns)
 
 
-def _is_written_once(found: Difference) -> bool:
+def _is_written_once(found: Difference, open_keys: Collection[str]) -> bool:
     """Returns whether a file is new, and was closed after one go. Changes before it cannot rely on it."""
     usage = found.new.usage if found.new else FileUse.NONE
-    return found.old is None and not usage & (FileUse.OUTPUT | FileUse.CONTINUED)
+    goes_on = usage & (FileUse.OUTPUT | FileUse.CONTINUED) or found.key in open_keys
+    return found.old is None and not goes_on
 
 
 def _larger_first(found: Difference) -> int:

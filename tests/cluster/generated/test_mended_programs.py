@@ -10,6 +10,8 @@ CASES = {
     "a result whose predecessor was deleted": (36, "one", "survivor"),
     "a file between two quick saves": (5020, "all", "new mount"),
     "a renamed log": (1120, "all", "new mount"),
+    "a backup after a synced file": (5107, "all", "store"),
+    "a marker inside a synced file": (5234, "all", "store"),
 }
 
 
