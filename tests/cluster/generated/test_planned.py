@@ -105,3 +105,8 @@ def test_the_keeper_recovers_from_a_rare_kill(request, name):
         request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
     found = simulate(script_of(*RARE_KILLS[name]), "job")["mount"]
     assert not found.faults and found.loads == found.saves
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="state_2.json counts for save 1")
+def test_a_second_save_with_a_very_early_state_stays():
+    assert not KilledJob("uneven", 330072).faults(55)
