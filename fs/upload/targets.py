@@ -2,7 +2,7 @@
 
 Invariants:
 - A target is uploaded as it was saved, whatever has happened to its names since, unless a cut has passed it: the job
-  had saved again, and then deleted it.
+  had saved again, and then deleted it. After `mv last prev; mv tmp last`, it is uploaded only as prev/.
 - No object is replaced by an older version of a target.
 - A deleted target is uploaded with its directories, and never to a place where more users could read it.
 """
@@ -212,6 +212,8 @@ class StoreTargets:
                 partial(self._is_in, changes), (*files, *pointers)
             ):
                 continue
+            if not target.label and await self._is_rotated(changes, target):
+                continue
             if target.label and not is_exact and not await is_true_of_all(self._has_name, files):
                 await self._leave_out_next_save(changes, target)
             beside: dict[str, list[str]] = {}
@@ -251,6 +253,17 @@ class StoreTargets:
         return found.new is not None and self._is_version(
             found.new.attr.ino, found.new.attr.version, file
         )
+
+    async def _is_rotated(self, changes: Mapping[str, Difference], target: WholeSave) -> bool:
+        """Returns whether a snapshot has weights of a target under their next names."""
+
+        def has_left(file: SavedFile) -> bool:
+            keys = self._transfer.paths.keys(self._node_ids.node(file.ino))
+            return file.key not in keys and any(key in changes for key in keys)
+
+        carried = set(target.carried)
+        weights = await keep_if(lambda one: one.is_data and one.key not in carried, target.files)
+        return bool(await keep_if(has_left, weights))
 
     async def is_replaceable(self, target: WholeSave) -> bool:
         is_uncut = self._schedule.uncut.issuperset(self._units_of(target).values())

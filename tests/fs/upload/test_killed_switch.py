@@ -32,7 +32,6 @@ KINDS = (
 )
 STORED, PAUSE_S, RENAME_EXCHANGE = 3, 15, 2
 FAULTS = {
-    ("rotate", 2): "a target is uploaded under its old name too",
     ("rotate", 6): "after a cut between the renames of shards, prev.* has files of two saves",
 }
 
