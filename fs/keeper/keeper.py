@@ -258,7 +258,11 @@ class Keeper:
         found = list(parts_of(self.book, *found))
         unused = [each for each in found if not self._is_in_use(each, began_ns)]
         everyone = Ending(EVERY_ARENA, self.names.now_ns(), has_died=True)
-        await self._recover_all(await self._recover_parts(unused), [everyone], NEW_MOUNT)
+        others = await self._recover_parts(unused)
+        # A numbered save is compared with its companions as they are after their own recovery.
+        later = [one for one in others if one.companion_keys]
+        for batch in [one for one in others if not one.companion_keys], later:
+            await self._recover_all(batch, [everyone], NEW_MOUNT)
         self.refusals.publish()
         await self.site.save(FOLLOWED, b"")
         self.book.has_followed = True

@@ -287,9 +287,10 @@ class Cuts:
 
     def _patience_s(self, unit: _Unit, signs: SaveSigns, awaited: list[str]) -> float:
         """Returns for how long a unit may wait for a cut."""
-        if self._must_force(signs.unit) or _has_missed_a_pause(unit, signs):
+        if self._must_force(signs.unit):
             return 0.0
-        if signs.are_open_files_apart():
+        # The renames of one rotation can look like several saves.
+        if _has_missed_a_pause(unit, signs) or signs.are_open_files_apart():
             return MIN_PAUSE_S
         open_files = PathSet(one.key for one in signs.writing)  # `wait` waits for these anyway
         if self._is_leaving() or not all(map(open_files.overlaps, awaited)):

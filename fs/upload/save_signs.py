@@ -6,7 +6,7 @@ import itertools
 import math
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import trio
 
@@ -15,6 +15,7 @@ from fs.checkpoints.names import Group, is_staged
 from fs.checkpoints.records import SMALL_BYTES, OpenWriter, may_hold_weights
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
 from fs.keeper.book import KeptSeries, directory_of
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import is_commit
 from fs.recovery.writes import Writer, role_in_job
 from fs.upload.context import TransferContext
@@ -43,6 +44,7 @@ class SaveSigns:
         writing: list[OpenWriter],
     ) -> None:
         self.unit = unit
+        self._transfer = transfer
         self._differences = differences
         self._book = book = differences.book
         self._settle_s = book.settle_ns / 1e9
@@ -132,11 +134,16 @@ class SaveSigns:
             if one.history.changed_ns > one.record.accepted_ns:
                 wait_s = self._settle_s if _lacks_much(one, may_have_fewer=is_first) else SHORT_S
                 yield time_of(one.history.changed_ns) + wait_s
-        if has_resumed and _has_loaded_more([*authors, *self._started_with(authors[0])]):
+        ranks = [*authors, *self._started_with(authors[0])] if has_resumed else []
+        if _has_loaded_more(ranks, self._is_output):
             if is_first:
                 yield rhythm.weights_s + self._settle_s
             elif replaced := [one.since_ns for one in self._pending if one.old and one.new]:
                 yield time_of(max(replaced)) + self._settle_s
+
+    def _is_output(self, key: str) -> bool:
+        attr = self._transfer.paths.find(key)
+        return attr is not None and FileUse.OUTPUT in usage_of(self._transfer.index, attr.ino)
 
     def _has_started_over(self) -> bool:
         """Returns whether a user has removed the run, and this is the first save of a new one."""
@@ -220,13 +227,14 @@ def _lacks_much(series: KeptSeries, *, may_have_fewer: bool) -> bool:
     return history.is_fixed or len(save.data()) < len(before.data())
 
 
-def _has_loaded_more(ranks: list[Writer]) -> bool:
+def _has_loaded_more(ranks: list[Writer], is_output: Callable[[str], bool]) -> bool:
     """Returns whether a job that has resumed has not yet saved all that it has loaded."""
     written = {write.role for rank in ranks for write in rank.writes}
     reads = [read for rank in ranks if not rank.ended_ns for read in rank.reads]
     # a frozen base.pt is older than the checkpoint
     saved_ns = max((read.mtime_ns for read in reads), default=0) - ONE_SAVE_NS
-    return any(read.mtime_ns > saved_ns and role_in_job(read.key) not in written for read in reads)
+    recent = (read.key for read in reads if read.mtime_ns > saved_ns)
+    return any(role_in_job(key) not in written and not is_output(key) for key in recent)
 
 
 def _may_begin_save(found: Difference) -> bool:

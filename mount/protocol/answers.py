@@ -28,6 +28,7 @@ class FileReport(msgspec.Struct):
     replicas: number of other live nodes that have all of it in memory; None without a cluster
     disk_bytes: its size on the local disk; *memory_bytes* is then 0
     copies: number of nodes that keep it and answer; a reader's cache is no second one. None without a cluster
+    is_output: it goes on beside the saves (fs.posix.outputs)
     """
 
     name: bytes
@@ -46,6 +47,7 @@ class FileReport(msgspec.Struct):
     replicas: int | None = None
     disk_bytes: int = 0
     copies: int | None = None
+    is_output: bool = False
 
     @property
     def local_bytes(self) -> int:

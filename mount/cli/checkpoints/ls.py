@@ -346,6 +346,7 @@ def _cells(row: ListRow, safety: Safety) -> list[str]:
 def _json_row(row: ListRow) -> dict[str, Any]:
     """Converts a row for JSON. A row of a single entry includes the worker's report."""
     entry = {} if row.entry is None else msgspec.structs.asdict(row.entry)
+    entry.pop("is_output", None)
     safety = {} if row.safety is None else row.safety._asdict()
     return {
         **entry,

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_weights_suffix, is_best, is_log
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, key_of
@@ -138,6 +139,8 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
         for path, entry in files.items()
         if holds_data(path, entry) and not numbered.is_numbered(_in(top, path))
     }
+    written_whole = {path: entry for path, entry in others.items() if not _goes_on(path, entry)}
+    others = written_whole if written_whole or saves else others
     fixed_home = None if any(not save.problem for save in saves) else numbered.relative
     if fixed := _fixed_save(run, top, _later_files(others, saves, numbered.steps), facts):
         since_ns = fixed.save.saved_ns
@@ -160,6 +163,11 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     if facts.is_keeper_silent:
         status.is_known, status.is_keeper_silent = False, True
     return status
+
+
+def _goes_on(path: str, entry: FileReport) -> bool:
+    """Returns True for an output such as embeddings.npy. A slow last.pt can count as one too, but is a save."""
+    return entry.is_output and not is_named_like_state(path)
 
 
 def _in(top: Directory, path: str) -> str:
@@ -226,7 +234,10 @@ def _objection(facts: CheckpointsAnswer, top: str, files: Files) -> str:
 
 def _missing_part(home: Directory, since_ns: int) -> str:
     """Names a file that the save under the fixed names of a directory still lacks; "" if none."""
+    beside = {os.fsdecode(entry.name): entry for entry in home.others(())}
     for key in home.open_files():
+        if key in beside and _goes_on(key, beside[key]):
+            continue
         if "/" not in key and has_weights_suffix(key) and not home.is_numbered(_in(home, key)):
             return f"{key} is being written"
     for entry in home.others(()):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import stat
 
 from fs.metadata.catalog import Catalog
+from fs.metadata.usage import FileUse, usage_of
 from fs.types import BLOCK_BYTES, Attr, DirEntry
 from fs.upload.durability import DURABLE
 from mount.node.job import Job
@@ -91,6 +92,7 @@ def _report(node: Node, name: bytes, attr: Attr) -> FileReport:
         store=store,
         replicas=replicas,
         copies=holders,
+        is_output=FileUse.OUTPUT in usage_of(node.vfs.index, attr.ino),
     )
 
 

@@ -11,7 +11,7 @@ IN_SWITCH, ROTATION, LIVE_LOG = LIMITS
 def judge_with_limits(program, oracle, found, *, is_in_switch):
     """Like `oracle.judge`. *is_in_switch*: *found* is a plain store whose names were changing at the loss."""
     violation = oracle.judge(found)
-    if violation is None or violation.rule != "order":
+    if violation is None or not (violation.rule == "order" or is_in_switch):
         return violation
     outputs = program.paths["stream"] | program.paths["array"] | program.paths["database"]
     ahead = behind = set()

@@ -89,7 +89,7 @@ class Program:
         if rng.random() < 0.2:
             self.last_pause_s = LONG_PAUSE_S
         elif not self.last_pause_s:
-            del self.calls[max(self.earlier, len(self.calls) - rng.randrange(8)) :]
+            del self.calls[max(1, self.earlier, len(self.calls) - rng.randrange(8)) :]
 
     def _end_earlier_job(self):
         opened = {call.fd for call in self.calls}

@@ -9,18 +9,10 @@ from tests.cluster.ordinary.simulated import Circumstances, simulate
 pytestmark = pytest.mark.slow
 
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
-FAULTS = {
-    395: "a new mount takes back an edited file of an earlier job with its checkpoint",
-    407: "in a switch, a new directory passes a synced output in another new one",
-    435: "a switch ends without the edit in place of a file that is named like a log",
-}
 
 
 def case(seed):
-    marks = [] if seed in DEFAULT_SEEDS else [pytest.mark.long]
-    if reason := FAULTS.get(seed):
-        marks.append(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-    return pytest.param(seed, marks=marks)
+    return pytest.param(seed, marks=[] if seed in DEFAULT_SEEDS else [pytest.mark.long])
 
 
 @pytest.mark.parametrize(

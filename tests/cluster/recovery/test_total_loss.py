@@ -70,9 +70,6 @@ def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    raises=FileNotFoundError, reason="a newer fixed name keeps step_3, although it goes back itself"
-)
 def test_half_a_save_after_a_pause_is_set_aside(nodes, start_single, store):
     nodes.options = ("--durable", f"file://{store}")
     ranks = list(map(nodes.add, "ab"))[::-1]

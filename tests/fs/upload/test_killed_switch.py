@@ -31,9 +31,6 @@ KINDS = (
     *("rotate", "rotate finished", "short backup", "link", "pointer"),  # files
 )
 STORED, PAUSE_S, RENAME_EXCHANGE = 3, 15, 2
-FAULTS = {
-    ("rotate", 6): "after a cut between the renames of shards, prev.* has files of two saves",
-}
 
 
 class SavingHabit:
@@ -285,9 +282,7 @@ def check_plain_directory(habit, tmp_path):
     ("kind", "seed"),
     mostly_long(list(itertools.product(KINDS, range(1, 9))), *((kind, 1) for kind in KINDS)),
 )
-def test_job_resumes_from_each_state_of_the_directory(request, tmp_path, kind, seed):
-    if reason := FAULTS.get((kind, seed)):
-        request.applymarker(pytest.mark.xfail(strict=True, reason=reason, raises=AssertionError))
+def test_job_resumes_from_each_state_of_the_directory(tmp_path, kind, seed):
     plain = {"nodes": 1, "pauses_in_save": False} if seed == 1 else {}
     check_plain_directory(SavingHabit(kind, seed, **plain), tmp_path)
 
