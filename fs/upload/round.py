@@ -132,7 +132,11 @@ class Round(Staging):
 
     async def _take_cut(self, choice: CutChoice) -> dict[str, Difference]:
         """Returns the differences of the unit, with snapshots of the files that its job goes on writing."""
-        publisher = self._publisher
+        publisher, remote = self._publisher, self._transfer.remote
+        is_rotated = remote is not None and self._has_rotation()
+        if remote is not None and is_rotated:  # this node may know only some of the renames
+            await remote.catch_up()
+            await publisher.differences.update()
         try:
             changes = await self._open.take_cut(publisher.claimed)
             keys = filter(changes.__contains__, {*publisher.differences.outputs, *self._open.taken})
@@ -145,7 +149,7 @@ class Round(Staging):
         finally:
             if self._open.is_used:
                 publisher.start_task(self._open.keep)
-        is_late = self._open.is_used and not choice.is_forced
+        is_late = (self._open.is_used or is_rotated) and not choice.is_forced
         if is_late and publisher.cuts.has_saved_since(self._unit, self._began_s):
             publisher.cuts.note_lost(self._unit)
             raise SnapshotOutdated
@@ -223,6 +227,14 @@ class Round(Staging):
     def _has_save(self) -> bool:
         newest = reversed(self._publisher.differences.units.get(self._unit, {}).values())
         return any(map(self._is_new_weights, itertools.islice(newest, SAMPLES)))
+
+    def _has_rotation(self) -> bool:
+        """Returns whether stored contents take the name of another stored file."""
+        newest = reversed(self._publisher.differences.units.get(self._unit, {}).values())
+        return any(
+            one.old and one.new and one.has_new_contents and self._objects.copy_of(one.new.attr)
+            for one in itertools.islice(newest, SAMPLES)
+        )
 
     def _has_current_parts(self) -> bool:
         """Returns whether a later cut could use all parts that were sent."""

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Container, Iterable
 
 from fs.checkpoints.completeness import role_of
@@ -87,7 +88,8 @@ def needed_checkpoints(
     ]
     if not passing:
         return set()
-    last_ns = max(map(_changed_ns, passing))
+    # Stores through a mapping change no time.
+    last_ns = max(math.inf if one.is_stepwise else _changed_ns(one) for one in passing)
     # Any earlier change counts: a synced file may have taken the place of another one since.
     begun = {one.group for one in changes if one.since_ns <= last_ns or one.is_stepwise}
     return begun & {one.group for one in changes if one.is_synced and one.group in changing}
