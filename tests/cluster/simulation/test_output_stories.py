@@ -233,6 +233,29 @@ def test_an_open_zip_of_samples_is_stored(tmp_path):
 # delays
 
 
+def test_a_resumed_job_need_not_save_the_output_that_it_has_read(tmp_path):
+    async def story(job):
+        earlier = Process(job.node)
+        await earlier.write("last.npz", archive())
+        await earlier.write("tokens.bin", noise(100_000))
+        await earlier.exit()
+        await job.sleep(30)
+        process = Process(job.node)
+        for name in "last.npz", "tokens.bin":
+            await process.read(name)
+        fh = await process.open("tokens.bin", os.O_APPEND)
+        for step in range(35):
+            job.node.append(fh, b"tokens")
+            await job.node._call(lambda: job.node.parts.vfs.fsync(fh))
+            if step == 10:
+                await process.write("last.npz", archive())
+            await process.write("progress.json", b'{"step": %d}' % step)
+            await job.sleep(1)
+        assert json.loads(job.stored("progress.json") or '{"step": 0}')["step"] > 25
+
+    play(tmp_path, story)
+
+
 @pytest.mark.parametrize("is_extended", [False, True])
 def test_an_unsynced_export_holds_up_no_checkpoint(tmp_path, is_extended):
     """HDF5 opens its files with O_RDWR, and may extend them with ftruncate(2). This one exceeds the quota."""

@@ -105,6 +105,17 @@ def test_overwritten_save_is_not_safe_under_its_old_name(mount, name):
     assert "at risk, the newest save" in text_of(mount, run)
 
 
+@pytest.mark.long
+def test_an_output_is_not_taken_for_the_newest_save(mount):
+    save(mount, "outputs/step_1.pt")
+    with open(mount.path / "outputs/embeddings.npy", "wb", buffering=0) as file:
+        for _ in range(5):
+            file.write(bytes(1 << 20))
+            os.fsync(file.fileno())
+            time.sleep(1)
+    assert run_of(mount, "outputs")["newest"]["name"] == "step_1.pt"
+
+
 def test_a_run_that_links_to_other_files_is_not_called_safe(mount):
     save(mount, "linked/step_1.pt")
     (mount.path / "linked/latest").symlink_to("step_1.pt")
