@@ -211,6 +211,8 @@ class WrittenFiles:
             await self.only_grows(attr)
             is_known = self._files.get(attr.ino) is file
             file.is_emptied = False
+            if file.first_s == file.changed_s and self.may_have_stores(attr.ino):
+                await self.note_synced(attr.ino)  # it was filled at once, as for a mapping
         usage = usage_of(self._index, attr.ino) & ~FileUse.OUTPUT
         await self._record(attr.ino, usage | FileUse.OUTPUT if is_known else usage)
         return is_known
@@ -331,7 +333,7 @@ class WrittenFiles:
         before, file.checksum = file.checksum or (stored and stored.whole), digests.whole
         if before != digests.whole:
             open_files.note_change(attr.ino)
-            if before:
+            if before or (file.kept_bytes and file.first_s == math.inf):  # it had no checksum
                 _note_change(file)
                 file.checksum, file.is_edited = digests.whole, True
                 file.is_emptied &= not file.is_sized  # as after an fsync

@@ -129,6 +129,15 @@ class OpenOutputs:
         is_appended = self.writer.append_offset(found.key, _attr(found)) is not None
         return (is_free or is_appended) and not database_of(key) and self.is_due(found)
 
+    def follows_rotation(self, found: Difference) -> bool:
+        """Returns whether a new train.log would replace the only object of train.log.1, which is still to come."""
+        keys = self.transfer.paths.current_keys(found.old.ino) if found.old else []
+        moved = () if found.key in keys else filter(None, map(self._differences.at, keys))
+        return any(
+            one.has_new_contents and not self.schedule.is_excluded(one.key, _attr(one).ino)
+            for one in moved
+        )
+
     def _may_have_synced(self, key: str, alone: Difference) -> bool:
         """Returns whether another open file may have synced bytes that no version shows."""
         attr, open_files = self.transfer.paths.find(key), self.transfer.open_files

@@ -504,7 +504,7 @@ class Publisher:
             apart.add(large.key)
             is_due = self.schedule.decide(large, now_ns).action is UploadAction.UPLOAD
             is_free = large.key not in outputs.in_rounds.get(large.unit, ())
-            if is_due and is_free and outputs.is_due(large):
+            if is_due and is_free and outputs.is_due(large) and not outputs.follows_rotation(large):
                 yield large.key
         slow = {unit for unit, began_s in self._rounds.items() if began_s < early_s}
         slow = slow if self._is_directory else slow & self.schedule.uncut
@@ -513,7 +513,7 @@ class Publisher:
             if found is None or found.unit not in slow or outputs.would_pass_synced(found):
                 continue
             is_lines = is_log(key) and not (found.is_synced and outputs.needs_snapshot(found))
-            if not (is_lines or outputs.may_go_alone(found)):
+            if not (is_lines or outputs.may_go_alone(found)) or outputs.follows_rotation(found):
                 continue
             is_recent = found.old is not None and now_ns - found.old.at_ns < LOG_PATIENCE_S * 1e9
             if not is_recent and self.schedule.decide(found, now_ns).action is UploadAction.UPLOAD:

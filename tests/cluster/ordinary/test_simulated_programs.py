@@ -9,6 +9,7 @@ from tests.cluster.ordinary.simulated import Circumstances, simulate
 pytestmark = pytest.mark.slow
 
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
+RARE_SEEDS = 4543, 4874, 4889, 5137, 5234, 5491
 
 
 def case(seed):
@@ -16,7 +17,8 @@ def case(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", list(map(case, [*range(450), *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)]))
+    "seed",
+    list(map(case, [*range(450), *RARE_SEEDS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)])),
 )
 def test_synced_bytes_survive_with_any_later_change(seed):
     assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))

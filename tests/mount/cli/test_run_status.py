@@ -113,7 +113,7 @@ def test_an_output_is_not_taken_for_the_newest_save(mount):
             file.write(bytes(1 << 20))
             os.fsync(file.fileno())
             time.sleep(1)
-    assert run_of(mount, "outputs")["newest"]["name"] == "step_1.pt"
+    assert run_of(mount, "outputs")["newest"]["name"] == "step_1"
 
 
 def test_a_run_that_links_to_other_files_is_not_called_safe(mount):
