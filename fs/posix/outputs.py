@@ -96,6 +96,10 @@ def is_output(file: Conduct) -> bool:
     if is_part or has_weights_suffix(file.key):
         is_new = not (file.replaced_bytes or file.kept_bytes)
         goes_on = file.busy_s >= SLOW_SAVE_S and (file.is_synced or not is_part)
+        is_continued = (
+            file.is_synced and not is_fast and (file.busy_s >= REST_S or file.kept_bytes > 0)
+        )
+        goes_on |= is_continued and age_s >= SLOW_SAVE_S
         return goes_on or (is_new and age_s >= patience_s)
     if file.size <= file.kept_bytes:  # a save in place may only have stalled
         return age_s >= FLUSH_S + SLOW_SAVE_S

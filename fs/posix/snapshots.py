@@ -187,8 +187,9 @@ class OpenSnapshots:
     async def _belongs_into_cut(self, attr: Attr) -> bool:
         ino, open_files, written = attr.ino, self._open_files, self._written
         key, file = written.key_of(ino), written.look_at(attr)
-        if file.rewound_s < math.inf and ino not in open_files.logs:
-            await written.review(attr)  # it may be whole only between two polls
+        is_unknown = open_files.may_hide_stores(ino) and not written.may_have_stores(ino)
+        if (is_unknown or file.rewound_s < math.inf) and ino not in open_files.logs:
+            await written.review(attr)  # the next poll would be too late
         if not key or ino in open_files.shared_memory or self._is_rewritten(attr):
             return False
         usage, is_small = usage_of(self._index, ino), file.stamp.size <= COPY_BYTES

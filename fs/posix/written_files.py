@@ -221,8 +221,9 @@ class WrittenFiles:
         """Counts features_epoch3.dat as synced if it may be mapped, and lacks the pace and the format of a save."""
         file, now_s = self.of(attr), trio.current_time()
         save_s = min(SLOW_SAVE_S, file.stamp.size / SAVE_BYTES_PER_S)
-        since_s = file.first_s if file.is_sized else file.changed_s
-        is_slow = now_s >= since_s + save_s or (file.kept_bytes and since_s == math.inf)
+        rest_s = (self._arena.now_ns() - file.stamp.mtime_ns) / 1e9
+        lasted_s = max(rest_s, now_s - file.first_s) if file.is_sized else rest_s
+        is_slow = file.stamp.size > 0 and lasted_s >= save_s
         if not (is_slow and self._open_files.may_hide_stores(attr.ino)):
             return
         if await self.shape_of(attr) not in (Shape.SEALED, Shape.UNSEALED):

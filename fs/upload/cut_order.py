@@ -114,7 +114,11 @@ class CutOrder:
             one.key for one in changes.values() if any(map(partial.overlaps, one.new_names))
         ]
         staying = {*held, *pointers}
-        needed = await run_in_thread(needed_checkpoints, changes.values(), changing, staying)
+        needed = set[str]()
+        while more := await run_in_thread(
+            needed_checkpoints, changes.values(), changing - needed, staying
+        ):
+            needed |= more  # their files can need further ones
         async for found in in_slices(files):
             if found.group not in needed:
                 if found.group in running and not (found.forced or found.is_output):

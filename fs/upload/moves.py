@@ -143,6 +143,8 @@ class MovePlanner:
                     files.append(key)
                 if found.is_synced and FileUse.OUTPUT not in found.new.usage:
                     self._synced.append((found.new.attr.ctime_ns, key))
+                    if found.is_stepwise:
+                        self._synced.append((found.since_ns, key))
         self._synced.sort()
         async for key in in_slices(files if self._job.into else ()):
             self._add_returned(self.changes[key])

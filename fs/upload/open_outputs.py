@@ -186,7 +186,8 @@ class OpenOutputs:
         ):  # another node has not published it yet, and may have opened it with O_SYNC
             return True
         usage = usage_of(self.transfer.index, attr.ino)
-        return bool(usage & (FileUse.OUTPUT | FileUse.SYNCED))
+        may_be_mapped = not is_log(key) and self.transfer.open_files.may_hide_stores(attr.ino)
+        return may_be_mapped or bool(usage & (FileUse.OUTPUT | FileUse.SYNCED))
 
     def needs_snapshot(self, found: Difference) -> bool:
         is_output = found.new is not None and FileUse.OUTPUT in found.new.usage

@@ -86,8 +86,13 @@ def needed_checkpoints(
         if not (found.key.endswith("/") or found.key.startswith(SPARE))
         if found.new is not None or not found.checkpoint
     ]
-    if not passing:
-        return set()
+    if not passing:  # a log passes a save, but not a file that is synced step by step
+        stepwise = {one.group for one in changes if one.is_stepwise and not one.is_recorded}
+        return (
+            set(filter(changing.__contains__, stepwise))
+            if any(map(is_plain_log, changes))
+            else set()
+        )
     # Stores through a mapping change no time.
     last_ns = max(math.inf if one.is_stepwise else _changed_ns(one) for one in passing)
     # Any earlier change counts: a synced file may have taken the place of another one since.

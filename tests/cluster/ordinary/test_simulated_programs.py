@@ -9,16 +9,30 @@ from tests.cluster.ordinary.simulated import Circumstances, simulate
 pytestmark = pytest.mark.slow
 
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
-RARE_SEEDS = 4543, 4874, 4889, 5137, 5234, 5491
+RARE_SEEDS = 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
+FAULTS = {
+    4635: "inside a switch, a rename that was not synced is late; the old name has the bytes",
+    5638: "inside a switch, a rename that was not synced is late; the old name has the bytes",
+    4960: "a new mount sets a synced save aside, and says so",
+    4986: "a first save is lost before its copy, and gives EIO",
+}
 
 
 def case(seed):
-    return pytest.param(seed, marks=[] if seed in DEFAULT_SEEDS else [pytest.mark.long])
+    marks = [] if seed in DEFAULT_SEEDS else [pytest.mark.long]
+    if reason := FAULTS.get(seed):
+        marks.append(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    return pytest.param(seed, marks=marks)
 
 
 @pytest.mark.parametrize(
     "seed",
-    list(map(case, [*range(450), *RARE_SEEDS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)])),
+    list(
+        map(
+            case,
+            [*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)],
+        )
+    ),
 )
 def test_synced_bytes_survive_with_any_later_change(seed):
     assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))
