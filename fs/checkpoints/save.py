@@ -71,9 +71,7 @@ class Save:
     is_doubted: bool = False  # the judge objects
     is_spotless: bool = False  # the judge has seen all its files, and does not object
     names: Counter[str] = field(default_factory=Counter)
-    named_ns: dict[str, int] = field(
-        default_factory=dict
-    )  # the first time of each small file in *names*
+    named_ns: dict[str, int] = field(default_factory=dict)  # first times of its small files
     rewrites: Counter[str] = field(default_factory=Counter)
     shrunk_ns: int = 0
     renamed_ns: dict[str, int] = field(default_factory=dict)

@@ -430,9 +430,8 @@ class SafeStore(StoreTargets):
         if manifest and mark and (outputs := set(mark.outputs)):
             files = tuple(file for file in manifest.files if file.path not in outputs)
             manifest = replace(manifest, files=files)
-            await self._write(
-                manifest_key(series.record.name), manifest
-            )  # the next mark lacks them
+            # The next mark will lack them.
+            await self._write(manifest_key(series.record.name), manifest)
         if not series.changed_ns:
             await series.reviewed.next.wait()
         manifest = manifest or await self._write_first_manifest(series)

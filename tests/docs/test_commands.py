@@ -129,7 +129,8 @@ def test_the_chart_reads_each_system_from_the_race() -> None:
 def test_all_rows_of_a_table_have_the_same_cells() -> None:
     """A pipe ends a cell even inside backticks."""
     for page in PAGES:
-        for table in re.findall(r"(?:^\|.*\n)+", page.read_text(), re.MULTILINE):
+        text = re.sub(r"(?ms)^```.*?^```$", "", page.read_text())
+        for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
             counts = {len(re.findall(r"(?<!\\)\|", line)) for line in table.splitlines()}
             assert len(counts) == 1, f"{name_of(page)}:\n{table}"
 
