@@ -11,11 +11,19 @@ pytestmark = pytest.mark.slow
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
 RARE_SEEDS = 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
 FAULTS = {
-    4635: "inside a switch, a rename that was not synced is late; the old name has the bytes",
-    5638: "inside a switch, a rename that was not synced is late; the old name has the bytes",
+    265: "a forced cut has an older target in place of a synced, rotated file",
+    498: "a new mount does not finish a switch that has stored only the output",
+    857: "inside a switch, a save passes a mapped array",
+    886: "after a new mount, one synced log is ahead of another",
+    991: "a log passes a mapped file that is named like weights",
+    **dict.fromkeys(
+        (668, 829, 4635, 5638),
+        "inside a switch, a rename that was not synced is late; the old name has the bytes",
+    ),
     4960: "a new mount sets a synced save aside, and says so",
     4986: "a first save is lost before its copy, and gives EIO",
 }
+SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 
 
 def case(seed):
@@ -25,15 +33,7 @@ def case(seed):
     return pytest.param(seed, marks=marks)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    list(
-        map(
-            case,
-            [*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)],
-        )
-    ),
-)
+@pytest.mark.parametrize("seed", list(map(case, sorted(SEEDS))))
 def test_synced_bytes_survive_with_any_later_change(seed):
     assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))
 
