@@ -91,9 +91,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     whole_ns: _Number = 0
     companions: tuple[str, ...] = ()  # only for a warning (fs.keeper.companions)
     begun_ns: _Number = 0  # only in marks (fs.keeper.begun_saves)
-    outputs: tuple[
-        str, ...
-    ] = ()  # only in marks: files of the manifest that have proved to be outputs
+    outputs: tuple[str, ...] = ()  # only in marks: listed files that have proved to be outputs
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):

@@ -181,9 +181,8 @@ class OpenOutputs:
         if not is_log(key) and not is_part_of_save(key):
             return not is_aside(key)
         attr = self.transfer.paths.find(key)
-        if (
-            attr is None
-        ):  # another node has not published it yet, and may have opened it with O_SYNC
+        if attr is None:
+            # Another node has not published it yet, and may have opened it with O_SYNC.
             return True
         usage = usage_of(self.transfer.index, attr.ino)
         may_be_mapped = not is_log(key) and self.transfer.open_files.may_hide_stores(attr.ino)

@@ -59,7 +59,7 @@ PLAIN_REASONS = {
     "disk": "a small or new kind of file must be able to continue on the disk",
     "no_space": "the arena has no room for the expected size",
     "memory_limit": "the job's memory limit is unknown or has no room for the arena",
-    "edited": "the file was opened with O_SYNC, or without O_TRUNC, so other nodes may write parts of it",
+    "edited": "the file was opened with O_SYNC or without O_TRUNC, so ckptfs must see each write",
     "readable_log": "a log was opened with O_RDWR, so it may be mapped and synced",
     "already_open": "the file was already open in that lane",
 }
