@@ -124,19 +124,20 @@ def enter(identity: UserIds) -> None:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{identity.uid} {before.uid} 1")
         Path("/proc/self/gid_map").write_text(f"{identity.gid} {before.gid} 1")
-        _copy_mounts()
+        copy_mounts()
     except OSError as error:
         raise explain_refusal(error.errno or errno.EPERM) from error
 
 
-def _copy_mounts() -> None:
+def copy_mounts() -> None:
+    """Enters a new mount namespace. Needs `may_mount`. Raises OSError."""
     _check(libc.unshare(_CLONE_NEWNS))
     mounts.mount("none", "/", "none", _MS_REC | _MS_SLAVE, "")
 
 
 def move_privately(source: str, target: str) -> None:
     """Moves a mount, for this process and its children only. Needs `may_mount`. Raises OSError."""
-    _copy_mounts()
+    copy_mounts()
     # after MS_MOVE, the mount table could list it before a mount that it covers
     mounts.mount(source, target, mounts.FUSE_TYPE, _MS_BIND, "")
     mounts.umount(source, mounts.MNT_DETACH)
@@ -166,7 +167,7 @@ def copy_mount(path: Path) -> int:
 
 def attach_privately(copy_fd: int, target: Path) -> None:
     """Mounts a copy, for this process and its children only. Needs `may_mount`. Raises OSError."""
-    _copy_mounts()
+    copy_mounts()
     _syscall(_SYS_MOVE_MOUNT, copy_fd, b"", _AT_FDCWD, bytes(target), _MOVE_MOUNT_F_EMPTY_PATH)
 
 
