@@ -102,11 +102,13 @@ def test_log_without_replicas_continues_from_the_store(nodes, store):
         log.write(b"1\n")
         os.fsync(log.fileno())
         log.write(b"2\n")
-        assert (one.path / "metrics.csv").read_bytes() == b"1\n"
-        wait_until(stored.exists, "the upload")
-        one.cli("evict", str(one.path / "metrics.csv"))
+        versions = b"1\n", b"1\n2\n"  # a cut may take a snapshot of the open file
+        assert (one.path / "metrics.csv").read_bytes() in versions
+        evict = "evict", str(one.path / "metrics.csv")
+        wait_until(lambda: one.cli(*evict, check=False).returncode == 0, "the eviction")
+        assert (uploaded := stored.read_bytes()) in versions
         os.kill(one.worker_pid, signal.SIGSTOP)
     two.kill_supervisor()
     os.kill(one.worker_pid, signal.SIGCONT)
     append(one.path / "metrics.csv", b"3\n")
-    assert (one.path / "metrics.csv").read_bytes() == b"1\n3\n"
+    assert (one.path / "metrics.csv").read_bytes() == uploaded + b"3\n"
