@@ -2,6 +2,7 @@
 
 Invariants:
 - The store has all contents before the first name changes: in uploads, in hidden directories or in the intent itself.
+  The exception is a long end of an output, which would be written twice. Until it has come, nothing is finished.
 - An intent is finished only if it was begun, and each of its keys is as it was before or after a step. So it undoes
   nothing that a user or an earlier release has done since.
 - In a directory, only the intents of the same user count.
@@ -55,6 +56,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The contents are those of the upload, of the first of *sources* that has them, or else *data*.
     *offset*: the old object has that many bytes, and *data* are appended to it.
+    *has_contents*: if not, only the author of the intent can make this change.
     *spare*: the key to which the old object is copied first. *series*: its manifest may name such a key instead.
     """
 
@@ -68,6 +70,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     spare: str = ""
     series: str = ""
     offset: int | None = None
+    has_contents: bool = True
 
     def __post_init__(self) -> None:
         _require_path(self.key)
@@ -106,7 +109,7 @@ class Intent(msgspec.Struct, frozen=True):
     def of(cls, moves: Sequence[Move], changes: Sequence[NameChange], *, is_whole: bool) -> Intent:
         """Returns an intent that earlier releases can read only if they can finish it."""
         is_new = any(move.etags or move.after for move in moves)
-        is_new = is_new or any(change.offset is not None for change in changes)
+        is_new = is_new or any(one.offset is not None or not one.has_contents for one in changes)
         return cls(2 if is_new else 1, tuple(moves), tuple(changes), is_whole)
 
 
@@ -199,6 +202,13 @@ class _Finisher:
         last = {change.key: change for change in changes}
         left = {key for key, change in last.items() if not change.has_result(found[key])}
         if not (left or moves[moved:]) or not self._was_interrupted(found, has_moved=moved > 0):
+            return False
+        if lost := sorted(key for key in left if not last[key].has_contents):
+            log.warning(
+                "cannot finish an interrupted upload: the last bytes of %s were lost, so other "
+                "outputs can be newer than it; check them before the job goes on",
+                lost[0],
+            )
             return False
         uploads = (change for change in changes if change.upload_id and change.key in left)
         parts = {one.key: self._store.parts(one.key, one.upload_id) for one in uploads}

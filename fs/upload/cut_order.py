@@ -23,6 +23,7 @@ from fs.upload.synced_order import (
     deletions_behind,
     held_behind,
     is_plain_log,
+    last_reliance_ns,
     must_precede,
     needed_checkpoints,
     side_files,
@@ -60,16 +61,21 @@ class CutOrder:
         """Returns the changes from *before* that older versions of the keeper's targets must not replace."""
         keys = {*self._schedule.differences.synced, *self._outputs.in_rounds[self._unit]}
         series_of, passed, hidden = self._schedule.book.series_of, set(), {}
-        for found in filter(None, map(before.get, keys | self._snapshots.taken.keys())):
+        files = list(filter(None, map(before.get, keys | self._snapshots.taken.keys())))
+        going = {one.key: one for one in files if _is_same(one, changes.get(one.key))}
+        last_ns = last_reliance_ns(going.values())
+        for found in files:
             now, series = changes.get(found.key), series_of(found.key)
-            if found.new is None or (now and now.new and now.new.attr == found.new.attr):
+            if found.new is None or found.key in going:
                 continue
             if found.new_names or (now and now.new_names) or is_plain_log(found):
                 continue
             if found.is_output or (must_precede(found) and (series is None or found.is_stepwise)):
                 hidden[found.key] = found
-            elif must_precede(found) and series and (not is_forced or is_complete(series)):
-                passed.add(series)  # all files of its newer save go, not only the synced ones
+            elif must_precede(found) and series:
+                is_passed = found.new.attr.mtime_ns <= last_ns
+                if is_passed or not is_forced or is_complete(series):
+                    passed.add(series)  # all files of its newer save go, not only the synced ones
         for key, found in before.items() if passed else ():
             if not found.checkpoint and series_of(key) in passed:
                 hidden[key] = found
@@ -191,3 +197,7 @@ class CutOrder:
             deleted = (one for one in gone if one.old and not has_name(one.old.ino))
             held |= deletions_behind(min(unfit, key=lambda found: found.since_ns), deleted)
         return held
+
+
+def _is_same(found: Difference, other: Difference | None) -> bool:
+    return bool(found.new and other and other.new and other.new.attr == found.new.attr)

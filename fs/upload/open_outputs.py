@@ -123,8 +123,6 @@ class OpenOutputs:
         journals = map(os.fsdecode, sidecars_of(key))
         if any(transfer.paths.find(one) or transfer.objects.get(one) for one in journals):
             return False
-        if any(self._may_have_synced(one.key, found) for one in self._site.writers()):
-            return False
         is_free = found.key not in self.in_rounds.get(found.unit, ())
         is_appended = self.writer.append_offset(found.key, _attr(found)) is not None
         return (is_free or is_appended) and not database_of(key) and self.is_due(found)
@@ -138,16 +136,21 @@ class OpenOutputs:
             for one in moved
         )
 
-    def _may_have_synced(self, key: str, alone: Difference) -> bool:
+    def would_pass_unseen(self, alone: Difference) -> bool:
         """Returns whether another open file may have synced bytes that no version shows."""
+        return any(self._may_have_synced(one.key, alone) for one in self._site.writers())
+
+    def _may_have_synced(self, key: str, alone: Difference) -> bool:
         attr, open_files = self.transfer.paths.find(key), self.transfer.open_files
         if attr is None or key == alone.key or attr.uid != _attr(alone).uid:
             return False
-        is_unseen = open_files.writer_flags(attr.ino) & os.O_DSYNC or open_files.may_hide_stores(
-            attr.ino
-        )
         is_synced = FileUse.SYNCED in usage_of(self.transfer.index, attr.ino)
-        return is_synced and bool(is_unseen or not open_files.has_writers(attr.ino))
+        if not open_files.has_writers(attr.ino):  # on another node
+            return is_synced and not is_plain_log(alone)
+        if open_files.may_hide_stores(attr.ino) and not is_log(key):
+            stamp = open_files.stamp(attr.ino)
+            return bool(stamp and stamp.size) and (is_synced or not is_part_of_save(key))
+        return is_synced and bool(open_files.writer_flags(attr.ino) & os.O_DSYNC)
 
     def wait_s(self, unit: str, has_save: Callable[[], bool]) -> float:
         """Returns how long the writers of a unit are left alone."""
@@ -279,8 +282,10 @@ class CutSnapshots:
                 is_ours = self._differences.unit_of(key) == self._unit and not is_aside(key)
                 if is_ours and not schedule.is_excluded(key, attr.ino):
                     found = changes.get(key) or self._unchanged(key, attr)
-                    if found.new is not None:
-                        yield found, source
+                    if (new := found.new) is not None:
+                        # Without a recorded use, its node offers it for a mapping.
+                        usage = new.usage or FileUse.SYNCED | FileUse.STEPWISE
+                        yield found._replace(new=new._replace(usage=usage)), source
 
     def _unchanged(self, key: str, attr: Attr) -> Difference:
         group, old = self._outputs.schedule.place(key)[1], self._transfer.objects.get(key)

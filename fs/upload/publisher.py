@@ -512,6 +512,8 @@ class Publisher:
             found = self.differences.at(key)
             if found is None or found.unit not in slow or outputs.would_pass_synced(found):
                 continue
+            if outputs.would_pass_unseen(found):
+                continue
             is_lines = is_log(key) and not (found.is_synced and outputs.needs_snapshot(found))
             if not (is_lines or outputs.may_go_alone(found)) or outputs.follows_rotation(found):
                 continue

@@ -155,16 +155,10 @@ class Switch:
         self._stays = plan.stays
         steps = await self._prepare(plan)
         later = await self._later_deletions(plan)
-        early, intent = await self._intent_for(steps, later)
-        for step in steps[:early]:
-            await self._take(step)
-        if intent is not None:
+        if (intent := await self._intent_for(steps, later)) is not None:
             await self._write(intent)
-        for step in steps[early:]:
-            await self._take(step)
-
-    async def _take(self, step: SwitchStep) -> None:
-        await (self._round.publish(step) if isinstance(step, Plan) else self._move(step))
+        for step in steps:
+            await (self._round.publish(step) if isinstance(step, Plan) else self._move(step))
 
     async def _call(self, request: Callable[[], None]) -> bool:
         """Sends a request about the intent once. A store that fails it still gets the files."""
@@ -441,14 +435,14 @@ class Switch:
 
     async def _intent_for(
         self, steps: list[SwitchStep], later: tuple[NameChange, ...]
-    ) -> tuple[int, Intent | None]:
-        """Returns how many steps precede the intent, and the intent; None if it is needless or impossible."""
+    ) -> Intent | None:
+        """Returns the intent of some steps; None if it is needless or impossible."""
         plans = [step for step in steps if isinstance(step, Plan)]
         if not _needs_intent(len(self._moves), plans, len(later)):
-            return 0, None
-        early, moves, changes = 0, list[Move](), list[NameChange]()
+            return None
+        moves, changes = list[Move](), list[NameChange]()
         named = {found.key for plan in plans for found in plan.uploads} | self._moving.keys()
-        for number, step in enumerate(steps, 1):
+        for step in steps:
             if not isinstance(step, Plan):
                 moves += (dataclasses.replace(move, after=len(changes)) for move in step)
                 continue
@@ -462,17 +456,17 @@ class Switch:
                     changes.append(change)
                 elif may_be_lost:
                     continue
-                elif found.is_output and not moves:
-                    early = number  # the next owner could not go on behind it
+                elif found.is_output:
+                    changes.append(self._without_contents(found))
                 else:
-                    return 0, None
+                    return None
             async for found in in_slices(step.last):
                 assert found.old is not None
                 others = self._publisher.differences.of(found.old.ino)
                 is_moving = any(one.new and one.key not in named for one in others)
                 if not (is_moving or found.key.startswith(HIDDEN + "/")):
                     changes.append(self._deletion(found))
-        return early, Intent.of(moves, (*changes, *later), is_whole=True)
+        return Intent.of(moves, (*changes, *later), is_whole=True)
 
     def _is_renamed(self, found: Difference) -> bool:
         """Returns whether the store has the beginning of an output under another name, which the cut may remove."""
@@ -538,6 +532,12 @@ class Switch:
             data, meta, _ = await self._small(found)
             return replace(change, meta=meta, data=data)
         return None
+
+    def _without_contents(self, found: Difference) -> NameChange:
+        assert found.new is not None
+        meta = metadata_of(found.new.attr, None)
+        offset = found.size if found.key in self._appended else None
+        return replace(self._deletion(found), meta=meta, offset=offset, has_contents=False)
 
     def _has_room(self, size_bytes: int) -> bool:
         """Reserves room in the intent, if it has that much."""

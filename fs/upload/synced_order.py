@@ -12,7 +12,7 @@ import math
 from collections.abc import Collection, Container, Iterable
 
 from fs.checkpoints.completeness import role_of
-from fs.checkpoints.names import has_weights_suffix, is_log
+from fs.checkpoints.names import has_weights_suffix, is_log, is_staged
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
 from fs.upload.differences import Difference
@@ -98,6 +98,16 @@ def needed_checkpoints(
     # Any earlier change counts: a synced file may have taken the place of another one since.
     begun = {one.group for one in changes if one.since_ns <= last_ns or one.is_stepwise}
     return begun & {one.group for one in changes if one.is_synced and one.group in changing}
+
+
+def last_reliance_ns(changes: Iterable[Difference]) -> int:
+    """Returns the time of the last synced change that is no part of a save, and so may rely on one."""
+    others = (
+        one
+        for one in filter(must_precede, changes)
+        if one.is_output or not (has_weights_suffix(one.key) or is_staged(one.key))
+    )
+    return max(map(_changed_ns, others), default=-1)
 
 
 def _changed_ns(found: Difference) -> int:

@@ -132,6 +132,7 @@ class PlainStore(WithoutMount):
                 change
                 for change in intent.changes
                 if change.meta and change.offset is None and not is_log(change.key)
+                if change.has_contents
             ]
             left = [change for change in files if self._is_left(change)]
             facts.writing += [change.key for change in left if not self._status(change.key)]

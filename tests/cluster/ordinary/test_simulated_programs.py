@@ -8,14 +8,9 @@ from tests.cluster.ordinary.simulated import Circumstances, simulate
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49
-RARE_SEEDS = 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
+DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265
+RARE_SEEDS = 498, 857, 886, 991, 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
 FAULTS = {
-    265: "a forced cut has an older target in place of a synced, rotated file",
-    498: "a new mount does not finish a switch that has stored only the output",
-    857: "inside a switch, a save passes a mapped array",
-    886: "after a new mount, one synced log is ahead of another",
-    991: "a log passes a mapped file that is named like weights",
     **dict.fromkeys(
         (668, 829, 4635, 5638),
         "inside a switch, a rename that was not synced is late; the old name has the bytes",
