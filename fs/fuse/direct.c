@@ -37,6 +37,7 @@
 #define SMALL_READS 64           /* in a row; then the page cache is faster */
 #define PIECE (32L << 20)        /* signals wait for at most this much */
 #define HUGE_PAGE (2L << 20)
+#define SMALL_PAGE 4096          /* with larger pages, a huge one has 32 or 512 MiB, and is not used */
 #define MOST 0x7ffff000L         /* bytes of one call in Linux */
 #define KEPT 8
 #define HINTS 1024
@@ -200,6 +201,7 @@ static void collapse(int fd, int64_t at) {
 
 /* `used`: the memory that the file has. A page that the write does not fill wastes a ninth of that at most. */
 static int wants_huge_page(const struct file *file, int64_t used, int64_t size, int64_t at) {
+    if (getpagesize() != SMALL_PAGE) return 0;
     if (at % HUGE_PAGE || at < used || at + HUGE_PAGE > file->kept->permit.end) return 0;
     int will_fill = at == used && (at >= 8 * HUGE_PAGE || (at && at + HUGE_PAGE <= file->size));
     return (size >= HUGE_PAGE || will_fill) && now_ns(CLOCK_MONOTONIC) > own.collapse_at_ns;

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import os
 import shutil
+from mmap import PAGESIZE
 from pathlib import Path
 
 from fs.errors import CkptfsError
@@ -19,6 +20,8 @@ from mount.system.quota import user_space
 INDEX_DIVISOR = 32  # the index gets 1/32 of the arena's size; an empty tmpfs uses no memory
 INDEX_MIN_BYTES = 256 << 20
 MIN_FREE_BYTES = 12 << 20  # for a new index without a tmpfs of its own
+# With pages of 64 KiB, a huge page has 512 MiB. One byte in a sparse file would take that much, and hide its holes.
+WANTS_HUGE_PAGES = PAGESIZE == 4096
 _NAMES = ("arena", "index")
 LOG = "log"
 
@@ -27,7 +30,7 @@ def mount(run_path: Path, size_bytes: int) -> bool:
     """Mounts or resizes the arena and the index. Returns False without the permission to mount tmpfs."""
     arena, index = (run_path / name for name in _NAMES)
     try:
-        _mount_tmpfs(arena, size_bytes, "huge=within_size")
+        _mount_tmpfs(arena, size_bytes, "huge=within_size" if WANTS_HUGE_PAGES else "")
         _mount_tmpfs(index, max(INDEX_MIN_BYTES, size_bytes // INDEX_DIVISOR), "")
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EACCES):

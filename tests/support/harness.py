@@ -28,6 +28,7 @@ import msgspec
 from fs.errors import CkptfsError
 from mount.cli.status import report_of
 from mount.protocol import client
+from mount.system.arena import WANTS_HUGE_PAGES
 from mount.system.run_dir import RunDir
 from tests.mount.control.lib import request_of
 from tests.support.forking.warm_python import REPO_ROOT, Script
@@ -111,7 +112,10 @@ def detach(mountpoint: str) -> None:
     _libc.umount2(os.fsencode(mountpoint), MNT_DETACH)
 
 
-def mount_tmpfs(target: Path, options: str = "size=4g,mode=755,huge=within_size") -> None:
+_LIKE_ARENA = "size=4g,mode=755" + ",huge=within_size" * WANTS_HUGE_PAGES
+
+
+def mount_tmpfs(target: Path, options: str = _LIKE_ARENA) -> None:
     """Mounts a private tmpfs for comparison, with nosuid and nodev like the filesystem under test.
 
     It uses the same huge pages as the arena, because these determine how precisely holes are reported.
