@@ -58,9 +58,17 @@ def memfd_create(name: str) -> int:
     return _call("memfd_create", ctypes.c_int, os.fsencode(name), _MFD_CLOEXEC)
 
 
-def pidfd_open(pid: int) -> int:
+def pidfd_open(pid: int, flags: int = 0) -> int:
     """Returns a descriptor that is readable once a process has ended, and closed on exec. Raises OSError."""
-    return _call("syscall", ctypes.c_long, *map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+    return _call("syscall", ctypes.c_long, *map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, flags)))
+
+
+def has_pidfd_open() -> bool:
+    try:
+        os.close(pidfd_open(os.getpid()))
+    except OSError:
+        return False
+    return True
 
 
 def open_if_cached(name: str, dir_fd: int) -> int | None:

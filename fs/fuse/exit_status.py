@@ -15,10 +15,11 @@ import errno
 import fcntl
 import logging
 import os
-import re
 import secrets
+import select
 import socket
 import struct
+import threading
 from collections.abc import Iterator, Sequence
 
 import trio
@@ -32,7 +33,7 @@ UNSEEN = "a job that crashes inside a save may not resume"
 RUN_REMEDY = "start the job with `ckptfs run`"
 OUTSIDE_REMEDY = "give ckptfs the PID namespace of the host (docker run --pid=host, or hostPID)"
 
-_PF_EXITING = 4
+_PF_EXITING, _PIDFD_THREAD = 4, os.O_EXCL
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3
 _PIDFD_INFO = struct.Struct("=Q52xi")  # mask, exit_code
 
@@ -73,7 +74,7 @@ class ExitStatuses:
         self._reported.pop(pid, None)
 
     async def collect(self, pid: int, pidfd: int) -> int | None:
-        """Returns the status of a watched process whose pidfd is readable. Uses *pidfd* only before it waits."""
+        """Returns the status of a watched process that has ended. Uses *pidfd*, if it is one, only before it waits."""
         status = status_while_exiting(pid)
         if self._connector is None:
             return _status_from_pidfd(pidfd) if status is None else status
@@ -140,14 +141,25 @@ def read_proc(name: str) -> bytes:
 
 
 def _pidfd_keeps_status() -> bool:
-    if [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]] < [6, 15]:
-        return False  # Linux 6.13 has the ioctl, but no status
-    try:
-        with open(pidfd_open(os.getpid()), "rb", 0) as pidfd:
-            fcntl.ioctl(pidfd, _PIDFD_GET_INFO, _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0))
-    except OSError:
+    """Tries it with a thread. Linux 6.13 has the ioctl, but no status."""
+    pidfds = []
+
+    def open_own() -> None:
+        with contextlib.suppress(OSError):
+            pidfds.append(pidfd_open(threading.get_native_id(), _PIDFD_THREAD))
+
+    with contextlib.suppress(RuntimeError):  # the process limit allows no thread
+        (thread := threading.Thread(target=open_own)).start()
+        thread.join()
+    if not pidfds:
         return False
-    return True
+    with open(pidfds[0], "rb", 0) as pidfd:
+        poll = select.poll()
+        poll.register(
+            pidfd, select.POLLHUP
+        )  # the kernel ends the thread a moment after Python does
+        poll.poll(EVENT_WAIT_S * 1000)
+        return _status_from_pidfd(pidfd.fileno()) is not None
 
 
 def _status_from_pidfd(pidfd: int) -> int | None:

@@ -14,6 +14,7 @@ Memory use is one buffer of RANGE_BYTES.
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 from collections.abc import Awaitable, Callable
@@ -31,6 +32,7 @@ from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing, RangeReader, StoreError, TransferDamaged
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.single_flight import RetryingClient
+from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import Attr, Fault
 
@@ -38,7 +40,6 @@ T = TypeVar("T")
 RANGE_BYTES = MIN_BLOCK_BYTES
 WRITE_BYTES = 1 << 20  # written at a time, because each write blocks the event loop
 MOVING_ATTEMPTS, MOVING_S = 4, 0.3  # for objects that are being renamed
-MADV_POPULATE_READ = 22
 
 
 class RepairFailed(Exception):
@@ -148,6 +149,8 @@ class Repairer:
 def _write_mapped(fd: int, offset: int, chunk: memoryview) -> None:
     with mmap.mmap(fd, len(chunk), offset=offset) as mapping:
         # Map the pages first. Otherwise a full arena would raise SIGBUS instead of an error, and the write would change
-        # the file's timestamps.
-        mapping.madvise(MADV_POPULATE_READ)
+        # the file's timestamps. write(2) does that on all kernels; MADV_POPULATE_READ needs Linux 5.14.
+        with open(memfd_create("pages"), "wb", 0) as sink:
+            if sink.write(mapping) < len(chunk):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         mapping[:] = chunk

@@ -9,9 +9,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from fs.syscalls import cached_fstat
+
 UNKNOWN = 0  # in place of a process
 _FUSE_MOUNT = re.compile(rb"^(\d+) \d+ (\d+):(\d+) .* - fuse", re.MULTILINE)
-_DESCRIPTOR = re.compile(rb"flags:\s+(\d+)\nmnt_id:\s+(\d+)\nino:\s+(\d+)")
+_DESCRIPTOR = re.compile(rb"flags:\s+(\d+)\nmnt_id:\s+(\d+)(?:\nino:\s+(\d+))?")
 _SHARED_MAPPING = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+)")
 
 
@@ -48,11 +50,25 @@ def _opened_by(pid: int, descriptors: Iterable[str]) -> set[int]:
         with contextlib.suppress(FileNotFoundError):
             fields = _DESCRIPTOR.search(Path(f"/proc/{pid}/fdinfo/{descriptor}").read_bytes())
             if fields is None:
-                raise ValueError("fdinfo has no inode number before Linux 5.14")
+                raise ValueError("fdinfo has an unknown format")
             if int(fields[1], 8) & os.O_ACCMODE:
-                rows.append(fields)
+                rows.append((descriptor, fields[2], fields[3]))
     mounts = _fuse_mounts(pid) if rows else {}
-    return {int(fields[3]) for fields in rows if fields[2] in mounts}
+    inos = set()
+    for descriptor, mount, ino in rows:
+        if mount in mounts:
+            with contextlib.suppress(FileNotFoundError):
+                inos.add(int(ino) if ino else _inode_behind(f"/proc/{pid}/fd/{descriptor}"))
+    return inos
+
+
+def _inode_behind(link: str) -> int:
+    """Returns the inode number of a descriptor, which fdinfo lacks before Linux 5.14."""
+    fd = os.open(link, os.O_PATH)
+    try:
+        return cached_fstat(fd).st_ino
+    finally:
+        os.close(fd)
 
 
 def _mapped_by(pid: int) -> set[int]:

@@ -13,7 +13,9 @@ import trio
 from fs.fuse import exit_status
 from fs.fuse.exits import MAX_PROCESSES, ExitWatcher
 from fs.syscalls import libc, pidfd_open
+from fs.types import FH_WRITABLE
 from mount.doctor.command import HOST_PID_NAMESPACE, check_job_crashes
+from tests.support import seccomp
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount  # for root
@@ -133,3 +135,51 @@ def test_polling_keeps_a_status_that_proc_has_shown(before_6_15, monkeypatch, ca
     trio.run(watcher._report, job.pid, watcher._writers[job.pid])
     entries.journal.end.assert_called_once_with(number, None if status is None else status << 8)
     assert ("is unknown" in caplog.text) == (status is None)
+
+
+@pytest.fixture
+def on_rhel_8():
+    """A watcher without pidfds and without the connector, and its journal."""
+
+    def create():
+        assert libc.unshare(CLONE_NEWNET) == 0
+        seccomp.remove("pidfd_open")
+        return ExitWatcher(entries := MagicMock()), entries.journal
+
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(create).result()
+
+
+def test_polled_process_ends_with_its_last_thread(on_rhel_8):
+    watcher, _ = on_rhel_8
+    end = "thread(lambda: os._exit(len(os.read(0, 1))), ()); import ctypes; ctypes.CDLL(None).pthread_exit(0)"
+    with subprocess.Popen([sys.executable, "-Sc", START + end], 0, stdin=subprocess.PIPE) as job:
+        watcher.writer_of(job.pid)
+        job.stdin.write(b"x")
+        wait_until(
+            lambda: b") Z " in exit_status.read_proc(f"{job.pid}/stat"),
+            "the end of the main thread",
+        )
+        assert not watcher.has_unreported_end()
+        job.stdin.close()
+        os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOWAIT)
+        assert watcher.has_unreported_end()
+    assert watcher.has_unreported_end()
+
+
+def test_polled_death_is_noted_before_the_next_change(on_rhel_8):
+    watcher, journal = on_rhel_8
+    with subprocess.Popen("cat", stdin=subprocess.PIPE) as job:
+        number = watcher.writer_of(job.pid)
+        job.kill()
+        os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOWAIT)
+        watcher.note_flush(job.pid, FH_WRITABLE)
+    watcher.writer_of(os.getpid())
+    journal.end.assert_called_once_with(number, 9)
+
+
+def test_trial_with_a_thread_tells_whether_pidfds_keep_statuses():
+    with subprocess.Popen("false") as job, open(pidfd_open(job.pid), "rb", 0) as pidfd:
+        job.wait()
+        is_kept = exit_status._status_from_pidfd(pidfd.fileno()) is not None
+    assert {exit_status._pidfd_keeps_status() for _ in range(20)} == {is_kept}

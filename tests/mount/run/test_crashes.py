@@ -8,13 +8,19 @@ from pathlib import Path
 import pytest
 
 from tests.support.harness import Mount, kill_pid
-from tests.support.tiers import only_long
+from tests.support.seccomp import RHEL_8, without
+from tests.support.tiers import mostly_long, only_long
 from tests.support.waiting import PROGRAM_S
 
 pytestmark = pytest.mark.mount
 CKPTFS = Path(sys.executable).with_name("ckptfs")
-# an old version, and a namespace without the process connector
-OLD_KERNEL = "setarch", "--uname-2.6", "unshare", "--net"
+# the namespace has no process connector
+OLD_KERNEL = *without("pidfd_status"), "unshare", "--net"
+KERNELS = {
+    "old": OLD_KERNEL,
+    "rhel8": (*without(*RHEL_8), "unshare", "--net"),
+    "rhel8 with the connector": without(*RHEL_8),
+}
 # A subshell ends too quickly for polling, and its parent collects it at once.
 SCRIPT = """
     sleep 600 >/dev/null 2>&1 & echo $! > "$SHARED/stray"
@@ -31,12 +37,13 @@ SCRIPT = """
 
 
 @pytest.mark.parametrize("before", ["", only_long('"$0" restart "$CKPTFS_DIR"')])
-def test_deaths_are_seen_without_help_of_the_kernel(site, before):
+@pytest.mark.parametrize("kernel", mostly_long(list(KERNELS), "rhel8"))
+def test_deaths_are_seen_without_help_of_the_kernel(site, kernel, before):
     node = site.nodes["a"] = Mount.prepare()
     run = CKPTFS, "run", "--size", "256MiB", "--durable", site.store, "--mountpoint", node.path
     try:
         done = subprocess.run(
-            [*OLD_KERNEL, *run, "--", "bash", "-c", SCRIPT, CKPTFS, before],
+            [*KERNELS[kernel], *run, "--", "bash", "-c", SCRIPT, CKPTFS, before],
             env=node.env | {"SHARED": str(site.base), "HOME": str(site.home)},
             capture_output=True,
             text=True,
