@@ -11,6 +11,7 @@ import os
 import platform
 import shutil
 from collections.abc import Callable
+from mmap import PAGESIZE
 from pathlib import Path
 
 import click
@@ -37,7 +38,8 @@ from mount.doctor.disk import check_disk
 from mount.doctor.etcd import check_etcd, check_etcd_program
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.doctor.libraries import check_libraries
-from mount.system import disk_dir, fuse_device, logind, memory, mounts, namespaces, preload, run_dir
+from mount.system import disk_dir, features, logind, memory, mounts, namespaces, preload, run_dir
+from mount.system.arena import WANTS_HUGE_PAGES
 from mount.system.quota import user_space
 
 HOST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number
@@ -61,34 +63,29 @@ def _may_mount() -> bool:
 
 
 def check_kernel() -> list[DoctorFinding]:
-    return [doctor_rules.judge_kernel(platform.release(), is_user=_is_user())]
+    if obstacle := features.kernel_obstacle():
+        return [fail(*obstacle)]
+    return [ok(features.KERNEL, f"Linux {platform.release()}")]
 
 
 def check_device() -> list[DoctorFinding]:
-    name = "/dev/fuse"
-    if not os.path.exists(fuse_device.DEVICE):
-        return [fail(name, "missing", fuse_device.MISSING_REMEDY)]
-    try:
-        os.close(os.open(fuse_device.DEVICE, os.O_RDWR | os.O_CLOEXEC))
-    except OSError as error:
-        advice = "ask the administrator to check its mode (usually 0666) and the container's device rules"
-        return [fail(name, f"cannot be opened: {error.strerror}", advice)]
-    return [ok(name, "can be opened")]
+    if obstacle := features.device_obstacle():
+        return [fail(*obstacle)]
+    return [ok(features.DEVICE, "can be opened")]
 
 
 def check_passthrough() -> list[DoctorFinding]:
     """Checks FUSE passthrough with a test mount, if this user may mount."""
     if _is_user():
         return [doctor_rules.only_for_root("passthrough")]
-    version = doctor_rules.parse_release(platform.release())
     admin = _may_mount() and doctor_rules.in_first_user_namespace(_read_text("/proc/self/uid_map"))
     error = None
-    if admin and version >= doctor_rules.PASSTHROUGH_KERNEL:
+    if admin:
         try:
             error = probe.passthrough()
         except OSError as failure:
             error = f"{failure.filename or 'test mount'}: {failure.strerror}"
-    return [doctor_rules.judge_passthrough(version, admin, error)]
+    return [doctor_rules.judge_passthrough(admin, error)]
 
 
 def check_direct_lane() -> list[DoctorFinding]:
@@ -101,26 +98,28 @@ def check_direct_lane() -> list[DoctorFinding]:
 
 
 def check_privileges() -> list[DoctorFinding]:
-    refusal = None if namespaces.may_mount() else namespaces.try_entering()
-    return doctor_rules.judge_privileges(
+    refusal = features.mount_obstacle(covers=True)
+    findings = doctor_rules.judge_privileges(
         os.getuid(), namespaces.why_no_mount(), refusal, _read_text(doctor_rules.FUSE_CONF)
     )
+    if refusal is None and (obstacle := features.mount_obstacle(covers=True, has_tasks=True)):
+        findings.append(warn("tasks", obstacle.cause, obstacle.remedy))
+    return findings
 
 
 def check_huge_tmpfs() -> list[DoctorFinding]:
     """Checks with a test mount whether a tmpfs can use huge pages."""
     if _is_user():
         return [doctor_rules.only_for_root("huge tmpfs")]
-    may_mount = _may_mount()
-    error = probe.huge_tmpfs() if may_mount else None
-    return [
-        doctor_rules.judge_huge_tmpfs(
-            doctor_rules.chosen(_read_text(doctor_rules.SHMEM_ENABLED)),
-            error,
-            may_mount,
-            doctor_rules.parse_release(platform.release()),
-        )
-    ]
+    if not WANTS_HUGE_PAGES:
+        return [ok("huge tmpfs", f"not used with pages of {PAGESIZE >> 10} KiB")]
+    may_mount, grows_huge, error = _may_mount(), False, None
+    try:
+        grows_huge = may_mount and probe.huge_tmpfs()
+    except OSError as failure:
+        error = failure
+    enabled = doctor_rules.chosen(_read_text(doctor_rules.SHMEM_ENABLED))
+    return [doctor_rules.judge_huge_tmpfs(enabled, error, may_mount, grows_huge=grows_huge)]
 
 
 def check_job_crashes() -> list[DoctorFinding]:

@@ -17,12 +17,8 @@ import msgspec
 
 from mount.console.output import size_text
 from mount.system import memory
-from mount.system.namespaces import NamespaceRefused
+from mount.system.features import Obstacle
 
-PASSTHROUGH_KERNEL = (6, 9)
-# before it, huge=within_size ignores the size that a write gives the file
-HUGE_KERNEL = (6, 12)
-OLDEST_KERNEL = (5, 4)
 DEFAULT_SHARE = 2  # by default an arena may use half of the memory
 SHMEM_ENABLED = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
 FUSE_CONF = "/etc/fuse.conf"
@@ -51,12 +47,6 @@ def warn(check: str, found: str, advice: str = "") -> DoctorFinding:
 def fail(check: str, found: str, advice: str) -> DoctorFinding:
     """Returns the finding that no mount is possible."""
     return DoctorFinding(check, "fail", found, advice)
-
-
-def parse_release(release: str) -> tuple[int, int]:
-    """Returns the major and minor version of a kernel release, or (0, 0)."""
-    match = re.match(r"(\d+)\.(\d+)", release)
-    return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 def in_first_user_namespace(uid_map: str) -> bool:
@@ -88,25 +78,9 @@ def verdict_of(findings: Sequence[DoctorFinding]) -> str:
     return f"ckptfs works here{warnings}; to measure its gain: ckptfs bench DIR"
 
 
-def judge_kernel(release: str, *, is_user: bool = False) -> DoctorFinding:
-    """Judges the kernel version: passthrough and resend need 6.9."""
-    version = parse_release(release)
-    if is_user and version >= OLDEST_KERNEL:
-        return ok("kernel", f"Linux {release}")
-    if version >= PASSTHROUGH_KERNEL:
-        return ok("kernel", f"Linux {release}: supports FUSE passthrough")
-    if version >= OLDEST_KERNEL:
-        advice = "mounts use the plain lane, which is slower; passthrough needs Linux 6.9 or later"
-        return warn("kernel", f"Linux {release}: no FUSE passthrough", advice)
-    advice = "use Linux 5.4 or later, preferably 6.9 or later"
-    return fail("kernel", f"Linux {release}: too old", advice)
-
-
-def judge_passthrough(version: tuple[int, int], admin: bool, error: str | None) -> DoctorFinding:
+def judge_passthrough(admin: bool, error: str | None) -> DoctorFinding:
     """Judges whether passthrough works. *error*: of the test mount; None if it worked or was not tried."""
-    if version < PASSTHROUGH_KERNEL:
-        found, advice = "not in this kernel", "it needs Linux 6.9 or later"
-    elif not admin:
+    if not admin:
         found = "not allowed: it needs CAP_SYS_ADMIN in the initial user namespace"
         advice = (
             "mount as root; a container needs that capability, and no user namespace of its own"
@@ -114,8 +88,8 @@ def judge_passthrough(version: tuple[int, int], admin: bool, error: str | None) 
     elif error is not None:
         found = f"does not work: {error}"
         advice = (
-            "check that the kernel has CONFIG_FUSE_PASSTHROUGH=y, and that neither seccomp nor a security module "
-            "forbids it"
+            "it needs Linux 6.9 or later with CONFIG_FUSE_PASSTHROUGH=y, and neither seccomp nor a security module "
+            "may forbid it"
         )
     else:
         return ok("passthrough", "works (tried on a test mount)")
@@ -123,11 +97,11 @@ def judge_passthrough(version: tuple[int, int], admin: bool, error: str | None) 
 
 
 def judge_privileges(
-    uid: int, obstacle: str, refusal: NamespaceRefused | None, conf: str
+    uid: int, obstacle: str, refusal: Obstacle | None, conf: str
 ) -> list[DoctorFinding]:
     """Judges whether the user can mount: root directly, others through fusermount3 and its /etc/fuse.conf.
 
-    *obstacle*: why neither works. `ckptfs run` then needs a user namespace; *refusal*: why it gets none.
+    *obstacle*: why neither works. `ckptfs run` then needs a user namespace; *refusal*: why it cannot mount in one.
     """
     name = "privileges"
     if obstacle:
@@ -143,21 +117,24 @@ def judge_privileges(
             f"{obstacle}: only `ckptfs run` can mount, in a user namespace and without passthrough"
         )
         return [warn(name, found, f"`ckptfs mount` needs {other}")]
-    if uid == 0:
-        return [ok(name, "root, with CAP_SYS_ADMIN")]
-    findings = [ok(name, f"uid {uid} can mount")]
+    findings = [ok(name, f"uid {uid} can mount" if uid else "root, with CAP_SYS_ADMIN")]
     if refusal is not None:
         found = f"{refusal.cause}, so `ckptfs run` cannot mount on the store itself"
         findings.append(warn(NAMESPACES, found, refusal.remedy))
+    if uid == 0:
+        return findings
     if any(line.strip() == "user_allow_other" for line in conf.splitlines()):
         return [*findings, ok("fuse.conf", f"{FUSE_CONF} has user_allow_other")]
     return [*findings, ok("fuse.conf", f"no user_allow_other: only uid {uid} can use its mounts")]
 
 
 def judge_huge_tmpfs(
-    enabled: str, error: OSError | None, may_mount: bool, version: tuple[int, int] = HUGE_KERNEL
+    enabled: str, error: OSError | None, may_mount: bool, *, grows_huge: bool = True
 ) -> DoctorFinding:
-    """Judges huge pages. *enabled*: the value of shmem_enabled; *error*: of mounting a tmpfs with huge=within_size."""
+    """Judges huge pages. *enabled*: the value of shmem_enabled; *error*: of mounting a tmpfs with huge=within_size.
+
+    *grows_huge*: a write at the end of a file gets them.
+    """
     why = "huge pages make writes twice as fast"
     if not may_mount:
         found = "not tried: mounting a tmpfs needs root with CAP_SYS_ADMIN"
@@ -167,7 +144,7 @@ def judge_huge_tmpfs(
         advice = (
             f"echo never > {SHMEM_ENABLED} (mounts that ask for huge pages then get them): {why}"
         )
-    elif error is None and version < HUGE_KERNEL:
+    elif error is None and not grows_huge:
         found = "this kernel gives huge pages only to files whose size is set in advance"
         advice = f"use Linux 6.12 or later: {why}"
     elif error is None:

@@ -9,10 +9,12 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import select
 import struct
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 from fs.fuse import protocol
 from fs.syscalls import memfd_create
@@ -34,14 +36,19 @@ def _mountpoint() -> Iterator[str]:
         os.rmdir(path)
 
 
-def huge_tmpfs() -> OSError | None:
-    """Mounts a small tmpfs with the options of an arena; returns the error, or None."""
+def huge_tmpfs() -> bool:
+    """Returns whether a growing file gets huge pages, on a tmpfs with the options of an arena. Raises OSError."""
     with _mountpoint() as path:
-        try:
-            mounts.mount("ckptfs-doctor", path, "tmpfs", 0, "size=64k,mode=700,huge=within_size")
-        except OSError as error:
-            return error
-    return None
+        mounts.mount("ckptfs-doctor", path, "tmpfs", 0, "size=4m,mode=700,huge=within_size")
+        before = _count_huge_requests()
+        Path(path, "file").write_bytes(bytes(2 << 20))
+        return _count_huge_requests() > before
+
+
+def _count_huge_requests() -> int:
+    """Returns how often files have asked for a huge page. Fragmented memory may have had none."""
+    counts = re.findall(r"thp_file_(?:alloc|fallback) (\d+)", Path("/proc/vmstat").read_text())
+    return sum(map(int, counts))
 
 
 def passthrough() -> str | None:
@@ -57,7 +64,7 @@ def passthrough() -> str | None:
         request = os.read(fd, protocol.READ_BUFFER_BYTES)
         offer = protocol.parse_kernel_features(request)
         if not offer.passthrough:
-            return "the kernel was built without CONFIG_FUSE_PASSTHROUGH"
+            return "this kernel does not offer it"
         os.write(fd, _init_reply(request, offer))
         return _register(fd)
 

@@ -17,7 +17,7 @@ from mount.doctor import findings as doctor_rules
 from mount.doctor.command import check_mountpoint
 from mount.doctor.etcd import check_etcd_program
 from mount.doctor.findings import DoctorFinding
-from mount.system import namespaces
+from mount.system import fuse_device, namespaces
 from mount.system.memory import CgroupLimit
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import DEADLINE_S
@@ -29,22 +29,6 @@ def level(finding: DoctorFinding) -> str:
     """Returns the level of a finding. Checks that each finding except "ok" has advice."""
     assert (finding.level == "ok") == (finding.advice == ""), finding
     return finding.level
-
-
-@pytest.mark.parametrize(
-    ("release", "expected"),
-    [
-        ("6.9.0", "ok"),
-        ("6.18.44-generic", "ok"),
-        ("7.0", "ok"),
-        ("6.8.12-amd64", "warn"),
-        ("5.15.0-91-generic", "warn"),
-        ("4.18.0-553.el8", "fail"),
-        ("nonsense", "fail"),
-    ],
-)
-def test_kernel(release, expected):
-    assert level(doctor_rules.judge_kernel(release)) == expected
 
 
 def test_capability_is_read_from_the_effective_set(tmp_path):
@@ -77,12 +61,11 @@ def test_root_of_a_container_is_not_in_the_first_user_namespace():
 
 
 def test_passthrough():
-    assert level(doctor_rules.judge_passthrough((6, 18), True, None)) == "ok"
-    assert level(doctor_rules.judge_passthrough((6, 6), True, None)) == "warn"
-    without = doctor_rules.judge_passthrough((6, 18), False, None)
+    assert level(doctor_rules.judge_passthrough(True, None)) == "ok"
+    without = doctor_rules.judge_passthrough(False, None)
     assert level(without) == "warn"
     assert "CAP_SYS_ADMIN" in without.found
-    failing = doctor_rules.judge_passthrough((6, 18), True, "registering a backing file: EPERM")
+    failing = doctor_rules.judge_passthrough(True, "registering a backing file: EPERM")
     assert level(failing) == "warn"
     assert "registering a backing file: EPERM" in failing.found
 
@@ -108,8 +91,6 @@ def test_privileges():
 
 
 def test_user_is_warned_only_of_what_a_job_lacks():
-    assert level(doctor_rules.judge_kernel("5.14.0-427.el9", is_user=True)) == "ok"
-    assert level(doctor_rules.judge_kernel("4.18.0", is_user=True)) == "fail"
     of_slurm = CgroupLimit("/sys/fs/cgroup/job_7", 4 * GIB, 0, 0)
     assert level(*doctor_rules.judge_cgroups([of_slurm], 24 * GIB, is_user=True)) == "ok"
     assert level(doctor_rules.judge_job_memory(24 * GIB, 8 * GIB, "/dev/shm", 11 * GIB)) == "ok"
@@ -123,7 +104,7 @@ def test_verdict_names_the_worst_findings():
     assert "works here, with warnings about: swap;" in doctor_rules.verdict_of(findings)
     findings += doctor_rules.judge_privileges(1, "", namespaces.explain_refusal(errno.ENOSPC), "")
     assert "only with --durable" in doctor_rules.verdict_of(findings)
-    findings.append(doctor_rules.judge_kernel("3.10"))
+    findings.append(doctor_rules.fail("kernel", "old", "replace it"))
     assert doctor_rules.verdict_of(findings) == "ckptfs does not work here yet; solve: kernel"
 
 
@@ -143,7 +124,9 @@ def test_direct_lane(monkeypatch, tmp_path, name, remedy):
 def test_huge_tmpfs():
     assert doctor_rules.chosen("always within_size advise [never] deny force\n") == "never"
     assert level(doctor_rules.judge_huge_tmpfs("never", None, True)) == "ok"
-    assert "Linux 6.12" in doctor_rules.judge_huge_tmpfs("never", None, True, (6, 11)).advice
+    assert (
+        "Linux 6.12" in doctor_rules.judge_huge_tmpfs("never", None, True, grows_huge=False).advice
+    )
     denied = doctor_rules.judge_huge_tmpfs("deny", None, True)
     assert level(denied) == "warn"
     assert "shmem_enabled" in denied.advice
@@ -186,14 +169,14 @@ def test_a_check_that_fails_becomes_a_finding(monkeypatch):
 
 
 def test_missing_device(monkeypatch, tmp_path):
-    monkeypatch.setattr(command.fuse_device, "DEVICE", str(tmp_path / "fuse"))
+    monkeypatch.setattr(fuse_device, "DEVICE", str(tmp_path / "fuse"))
     (finding,) = command.check_device()
     assert level(finding) == "fail"
 
 
 def test_a_device_that_the_user_cannot_open_fails(monkeypatch, tmp_path):
     """fusermount3 opens it without its privileges."""
-    monkeypatch.setattr(command.fuse_device, "DEVICE", str(tmp_path))
+    monkeypatch.setattr(fuse_device, "DEVICE", str(tmp_path))
     monkeypatch.setattr(command.os, "getuid", lambda: 1000)
     (finding,) = command.check_device()
     assert level(finding) == "fail"

@@ -48,7 +48,7 @@ def test_errors_are_wrapped_only_on_a_terminal(monkeypatch, capsys, tmp_path):
 def test_doctor_fits_into_80_columns(monkeypatch, capsys):
     command = "ckptfs mount /mnt/checkpoints/of-the-team --name mnt-checkpoints-of-the-team"
     findings = [
-        judge_passthrough((6, 9), False, None),
+        judge_passthrough(False, None),
         judge_huge_tmpfs("deny", None, True),
         warn("leftovers", "a dead mount", f"to get its files back: {command}"),
     ]
