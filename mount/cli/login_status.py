@@ -53,7 +53,7 @@ def show_directory(path: str, *, as_json: bool) -> bool:
         print_json(document | {"runs": [_as_json(store, ".", one) for store, one in runs]})
     elif runs:
         rows = [_row(Path(os.path.realpath(path)), *run) for run in runs]
-        print_table(("run", "job", "age", "in the store", "not stored"), rows, heading="run")
+        print_table(("run", "job", "age", "in the store", "pending"), rows, heading="run")
     say_warnings([f"{path}: {NOT_ALL}"] if runs and not is_complete else [])
     return True
 
@@ -108,7 +108,7 @@ def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> Non
     say_wrapped(f"{path}: {text}", "" if job.state in ("running", "ended") else "yellow")
     say_wrapped(f"in the store     {stored}")
     if job.state != "ended":
-        say_wrapped(f"not stored then  {_pending_text(job, key)}")
+        say_wrapped(f"pending uploads  {_pending_text(job, key)}")
     if job.pulse and job.may_lack_saves(key):
         say_wrapped(JOB_RAM)
     for problem in (*status.problems, *job.warnings):

@@ -122,11 +122,13 @@ class JobSight(NamedTuple):
         when = "at an unknown time (the clocks differ)"
         if (age_s := self.age_s) is not None:
             when = f"{duration_text(age_s)} ago"
+        is_rollback = self.owner is not None and "+" in self.owner.id  # see mount.login.claim
+        last = "the directory was rolled back" if is_rollback else "the last one ended"
         return {
             "running": f"{self.name} is running, and last reported {when}",
             "silent": f"{self.name} was killed or hangs, and last reported {when}",
             "unfinished": f"{self.name} has ended without its last upload, and last reported {when}",
-            "ended": f"no job is running; the last one ended {when}",
+            "ended": f"no job is running; {last} {when}",
             "unknown": "cannot tell whether a job is running: its claim is private, missing or damaged",
         }[self.state]
 

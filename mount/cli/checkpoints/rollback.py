@@ -104,7 +104,8 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
             kind = RECOVERY if folder.endswith(f"{RECOVERY}/") else ROLLBACK
             say("dry run: nothing was changed" if dry_run else f"the {kind} is undone")
         else:
-            place = f"; newer ones are in {absolute(folder)}" if folder else ""
+            expiry = "are deleted after a day, once the job has saved again"
+            place = f"; newer ones are in {absolute(folder)}, and {expiry}" if folder else ""
             say(f"{absolute(plan.chosen[0])} is the newest checkpoint{place}")
     if pending:
         say_error(f"timed out: the object store follows in the background; it lacks {pending}")

@@ -130,7 +130,9 @@ def test_clocks_do_not_decide_whether_a_job_runs(job, ckptfs, skew_ns):
         ckptfs("wait", job.root / path, status=7)
     ckptfs("rollback", job.root / "step_9", status=1)
     assert read_job(job.root).owner.id == "id"
-    assert "left in RAM" in ckptfs("rollback", job.root / "step_1")
+    said = ckptfs("rollback", job.root / "step_1")
+    assert "left in RAM" in said and "deleted after a day" in said
+    assert "was rolled back" in " ".join(ckptfs("status", job.root).split())
     assert ckptfs("latest", job.root, "-q") == f"{job.root}/step_1\n"
     ckptfs("rollback", job.root / "step_1", "--undo")
     assert ckptfs("latest", job.root, "-q") == f"{job.root}/step_3\n"
