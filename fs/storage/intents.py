@@ -122,23 +122,34 @@ def once(work: Callable[[], None]) -> None:
 
 def finish_intents(
     store: ObjectStore, on_progress: Callable[[], None], repeat: Repeat = once
-) -> None:
-    """Finishes the cuts of the previous owner. Blocks. Where that fails, the manifests still name whole saves."""
+) -> list[str]:
+    """Finishes the cuts of the previous owner, and returns warnings. Blocks.
+
+    Where that fails, the manifests still name whole saves.
+    """
+    lost: set[str] = set()
 
     def finish() -> None:
         for key, intent in read_intents(store).items():
-            if intent.is_whole and _Finisher(store, intent, on_progress).run():
+            finisher = _Finisher(store, intent, on_progress)
+            if intent.is_whole and finisher.run():
                 log.warning("finished an interrupted upload to %s", store.describe())
+            lost.update(finisher.lost[:1])
             _return_discarded(store, intent)
             remove_intent(store, key, intent)
 
     for attempts_left in reversed(range(ATTEMPTS)):
         try:
             repeat(finish)
-            return
+            break
         except StoreError as error:
             if not attempts_left:
                 log.warning("cannot finish the interrupted uploads of the last mount: %s", error)
+    return [
+        f"the last upload was interrupted before {key} had its last bytes, so other outputs can be "
+        "newer than this file; check that they fit together"
+        for key in sorted(lost)
+    ]
 
 
 def _return_discarded(store: ObjectStore, intent: Intent) -> None:
@@ -187,6 +198,7 @@ class _Finisher:
         self._intent = intent
         self._on_progress = on_progress
         self._spares: dict[str, dict[str, str]] = {}  # by series and key
+        self.lost: list[str] = []  # the keys without whose contents it cannot go on
 
     def run(self) -> bool:
         """Returns whether it has changed the store."""
@@ -203,12 +215,8 @@ class _Finisher:
         left = {key for key, change in last.items() if not change.has_result(found[key])}
         if not (left or moves[moved:]) or not self._was_interrupted(found, has_moved=moved > 0):
             return False
-        if lost := sorted(key for key in left if not last[key].has_contents):
-            log.warning(
-                "cannot finish an interrupted upload: the last bytes of %s were lost, so other "
-                "outputs can be newer than it; check them before the job goes on",
-                lost[0],
-            )
+        self.lost = sorted(key for key in left if not last[key].has_contents)
+        if self.lost:
             return False
         uploads = (change for change in changes if change.upload_id and change.key in left)
         parts = {one.key: self._store.parts(one.key, one.upload_id) for one in uploads}

@@ -87,7 +87,7 @@ def claimed(store: PlainStore, job: JobSight) -> Iterator[None]:
                 [f"the next job will not resume from files that {job.name} has left in RAM"]
             )
         DirectoryBoard(store.path).remove(PULSE)
-        finish_intents(store.objects, lambda: None)
+        say_warnings(finish_intents(store.objects, lambda: None))
         yield
     finally:
         is_done.set()

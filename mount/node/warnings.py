@@ -45,6 +45,7 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
             )
     if (uploads := node.uploads) is not None:
         found += uploads.claim.ownership.warnings()
+        found += uploads.claim.ownership.inherited if is_manager else ()
         found += uploads.object_check.warnings(with_name=is_manager)
         found.append(uploads.publisher.safe.problem)
         found += collision_warnings(node.core.index, partial(_may_see, node), run)

@@ -114,12 +114,13 @@ class Importer:
         self._directories: dict[tuple[bytes, ...], InodeNumber] = {(): ROOT_NUMBER}
         self._owner = os.getuid(), os.getgid()
         self.imported = 0
+        self.warnings: list[str] = []
 
     async def run(self, *, is_job: bool = False, repeat: Repeat = once) -> None:
         """Imports the bucket, unless that was done before. Raises EtcdError, StoreError."""
         if await has_store_names(self._etcd):
             return
-        await run_in_thread(finish_intents, self._store, self._on_progress, repeat)
+        self.warnings = await run_in_thread(finish_intents, self._store, self._on_progress, repeat)
         is_large = is_job and await self._ask(functools.partial(is_large_directory, self._store))
         if is_large and await self._mark_root():
             return
