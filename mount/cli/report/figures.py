@@ -39,6 +39,7 @@ class CostReport(NamedTuple):
     by_run: list[SpaceRow]
     by_user: list[SpaceRow]
     remarks: list[str]
+    knows_memory: bool  # a directory without a mount does not tell it
 
 
 def make_report(
@@ -73,7 +74,8 @@ def make_report(
             f"the store last heard of a running job {age_text(running[0].seen_ns)} ago; "
             "if it has died since, the next job records that"
         )
-    return CostReport(path, since_ns, runs, _sums(by_run), _sums(by_user), remarks)
+    space = _sums(by_run), _sums(by_user)
+    return CostReport(path, since_ns, runs, *space, remarks, not answer.is_from_store)
 
 
 def _sums(groups: Mapping[str, list[Usage]]) -> list[SpaceRow]:

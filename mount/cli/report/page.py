@@ -109,7 +109,7 @@ def report_page(report: CostReport) -> str:
     body.extend(list(map(_run_section, report.runs)) or [_tag("section", words.empty_text(report))])
     if report.by_run:
         tables = (
-            _table("table.figures", (name, "memory", "store"), map(words.space_cells, rows))
+            _table("table.figures", (name, "memory", "store"), words.space_cells(report, rows))
             for name, rows in (("run", report.by_run), ("user", report.by_user))
         )
         pair = _tag("div.pair", *(_tag("div", table) for table in tables))

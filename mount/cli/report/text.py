@@ -27,7 +27,7 @@ def report_lines(report: CostReport) -> list[str]:
     for title, rows in (("run", report.by_run), ("user", report.by_user)):
         if rows:
             columns = f"Space by {title}", "memory", "store"
-            lines += ["", *_table(columns, list(map(words.space_cells, rows)))]
+            lines += ["", *_table(columns, words.space_cells(report, rows))]
     return lines
 
 

@@ -187,5 +187,8 @@ def advice_sentences(costs: RunCosts) -> list[str]:
     return [*sentences, f"This assumes a failure every {seconds_text(advice.mtbf_s)} ({source})."]
 
 
-def space_cells(row: SpaceRow) -> tuple[str, str, str]:
-    return row.name, size_text(row.memory_bytes), size_text(row.store_bytes)
+def space_cells(report: CostReport, rows: list[SpaceRow]) -> list[tuple[str, str, str]]:
+    def memory(row: SpaceRow) -> str:
+        return size_text(row.memory_bytes) if report.knows_memory else "unknown"
+
+    return [(row.name, memory(row), size_text(row.store_bytes)) for row in rows]

@@ -68,6 +68,7 @@ def test_a_store_that_is_not_mounted_shows_its_space(report, tmp_path):
     os.link(save / "a.pt", save.parent / "last.pt")
     (row,) = json.loads(report("--json"))["space_by_run"]
     assert (row["name"], row["store_bytes"]) == (str(save.parent), 1000)
+    assert "unknown 1000 B" in " ".join(report().split())
 
 
 def test_it_says_when_it_leaves_runs_out(tmp_path, capsys):
