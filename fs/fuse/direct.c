@@ -148,9 +148,10 @@ static int64_t permitted(struct file *file, int64_t at, int64_t size) {
         int continues = permit->ticket && at == permit->end;
         if (!continues && (!is_large || now_ns(CLOCK_MONOTONIC) < kept->retry_ns)) return 0;
         *permit = (struct permit){.use = file->use, .start = at, .end = at + size};
-        if (syscall(SYS_ioctl, file->fd, ASK, permit) || !covers(permit, at)) {
+        int error = syscall(SYS_ioctl, file->fd, ASK, permit) ? errno : 0; /* ENOTTY: the file has passthrough */
+        if (error || !covers(permit, at)) {
             permit->ticket = 0;
-            kept->retry_ns = now_ns(CLOCK_MONOTONIC) + 20 * MS;
+            kept->retry_ns = now_ns(CLOCK_MONOTONIC) + (error == ENOTTY ? 1000 : 20) * MS;
             return 0;
         }
     }

@@ -91,7 +91,9 @@ def check_passthrough() -> list[DoctorFinding]:
 def check_direct_lane() -> list[DoctorFinding]:
     """Checks the library that `ckptfs run` preloads."""
     if (problem := preload.library_problem(LIBRARY)) is None:
-        return [ok("direct lane", f"without passthrough, `ckptfs run` preloads {LIBRARY}")]
+        return [
+            ok("direct lane", f"for files without passthrough, `ckptfs run` preloads {LIBRARY}")
+        ]
     cause, remedy = problem
     found = f"{LIBRARY} {cause}: without passthrough, jobs use the slower plain lane"
     return [warn("direct lane", found, remedy)]
