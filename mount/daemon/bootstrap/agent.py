@@ -64,7 +64,7 @@ class Agent:
         self._state = state = StateDir(Path(arguments["state_dir"]))
         self._address = state.config().address
         self._roster = Roster(state.tls, self._address)
-        self._etcd = EtcdProcess(state)
+        self._etcd = EtcdProcess(state, is_in_ram=bool(arguments.get("is_job")))
         lease_s = max(MIN_LEASE_S, math.ceil(arguments["settings"]["lease_s"]))
         self._membership = OwnMembership(state, self._roster, self._etcd, lease_s)
         self._server = JoinServer(state, self._roster)

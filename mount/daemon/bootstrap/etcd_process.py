@@ -34,6 +34,9 @@ STOP_S = 1.0  # etcd would wait for the watches of its clients
 OLDEST = (3, 4, 5)  # the first that gives the hash of a learner
 VERSION_S = 30.0
 NEEDED_MB = 130  # two files of the log
+# Files of the log, of 64 MB each. etcd also keeps a spare one, and all since its last snapshot. So in RAM the log grows
+# by about one file, for which the arena leaves a margin (fs.cache.room). Five files would exceed that margin.
+SEGMENTS_IN_RAM, SEGMENTS_ON_DISK = 1, 5
 LOG_TAIL_BYTES = 256 << 10
 _CONDA = "`conda install -c conda-forge etcd`"
 _FATAL = re.compile(r'"level":"(fatal|panic)"|^(panic|fatal error):|flag provided but not defined')
@@ -131,9 +134,10 @@ def _prepare_etcd() -> None:
 
 
 class EtcdProcess:
-    """The etcd member of the node with this *state*."""
+    """The etcd member of the node with this *state*. *is_in_ram*: its files take a job's memory."""
 
-    def __init__(self, state: StateDir) -> None:
+    def __init__(self, state: StateDir, *, is_in_ram: bool = False) -> None:
+        self._kept_segments = SEGMENTS_IN_RAM if is_in_ram else SEGMENTS_ON_DISK
         self._state = state
         self._process: subprocess.Popen[bytes] | None = None
         self._arguments: list[str] = []
@@ -158,6 +162,7 @@ class EtcdProcess:
             f"--listen-client-urls=https://{address.etcd_clients}",
             f"--listen-peer-urls=https://{address.etcd_peers}",
             f"--snapshot-count={SNAPSHOT_ENTRIES}",
+            f"--max-wals={self._kept_segments}",
         )
 
     def start_alone(self, *options: str) -> Endpoint:

@@ -92,7 +92,8 @@ class OwnMembership:
         config = self._state.config()
         if config.first_token is not None:
             await self._roster.set_token(config.first_token)
-            self._state.update(first_token=None, member_id=view.members[0].id)
+            # In a warm start, etcd before 3.5.25 can list a learner of the last start. The next entry removes it.
+            self._state.update(first_token=None, member_id=plan.voters(view.members)[0].id)
             return False
         if self._may_have_room:
             await self._roster.clear_space_alarms()

@@ -19,7 +19,7 @@ import trio
 
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.raft_log import RaftLog
-from mount.daemon.bootstrap.roster import RECOVERED, remember_members
+from mount.daemon.bootstrap.roster import RECOVERED, RETRY_S, remember_members
 from mount.daemon.bootstrap.state_dir import StateDir
 from replicator.etcd import Etcd, EtcdError, Txn
 
@@ -46,6 +46,8 @@ async def recover(state: StateDir, etcd: EtcdProcess) -> None:
             client = Etcd(
                 [etcd.start_alone(*_QUICK_ELECTION)], certificates=state.tls, is_pinned=True
             )
+            await _write(etcd, client)
+            await _remove_learners(client)
             for _ in range(SNAPSHOT_WRITES):
                 await _write(etcd, client)
             await etcd.stop(RECOVERY_S)  # it completes its snapshots
@@ -55,6 +57,21 @@ async def recover(state: StateDir, etcd: EtcdProcess) -> None:
         await etcd.stop()
         raise EtcdFailed(f"etcd did not recover: {etcd.last_words()}") from None
     remember_members(state.tls, [address])
+
+
+async def _remove_learners(client: Etcd) -> None:
+    """Completes --force-new-cluster, which before etcd 3.5.25 keeps the learners that are in a snapshot.
+
+    Call it when etcd has applied its log. It asks until they are removed, or until it is cancelled.
+    """
+    while True:
+        with contextlib.suppress(EtcdError):
+            members = (await client.manage("/cluster/member/list", {}))["members"]
+            for member in members:
+                if member.get("isLearner"):
+                    await client.manage("/cluster/member/remove", {"ID": str(member["ID"])})
+            return
+        await trio.sleep(RETRY_S)
 
 
 async def _write(etcd: EtcdProcess, client: Etcd) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 
@@ -9,11 +10,14 @@ import pytest
 import trio
 
 from fs.errors import CkptfsError
-from mount.daemon.bootstrap import administration, recovery
+from mount.daemon.bootstrap import administration, etcd_process, recovery
 from mount.daemon.bootstrap.membership import DatabasesDiffer
+from mount.daemon.bootstrap.raft_log import WAL
 from mount.daemon.bootstrap.roster import known_members
-from replicator.etcd import Txn
+from mount.daemon.bootstrap.state_dir import Address
+from replicator.etcd import Etcd, Txn
 from tests.mount.bootstrap.members import Member
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.services
 
@@ -73,5 +77,73 @@ def test_a_member_with_other_data_gets_no_vote(member, monkeypatch):
         d = member("d", b)
         await d.enter()
         assert await d.voters() == ["b", "d"] and await d.keys() == await b.keys()
+
+    trio.run(main)
+
+
+async def founder_with_learner_in_snapshot(member, monkeypatch) -> Member:
+    """Returns a stopped member. Another node has died while it joined."""
+    monkeypatch.setattr(etcd_process, "SNAPSHOT_ENTRIES", 1)
+    a = member("a")
+    await a.enter()
+    await a.roster.add_learner(Address(a.address.host, a.address.port + 1))
+    for _ in range(recovery.SNAPSHOT_WRITES):
+        await a.roster.local.txn(Txn().put(b"/last", b"acknowledged"))
+    await a.etcd.stop(recovery.RECOVERY_S)
+    return a
+
+
+def test_recovery_removes_a_learner_that_is_in_a_snapshot(member, monkeypatch):
+    async def main():
+        a = await founder_with_learner_in_snapshot(member, monkeypatch)
+        await recovery.recover(a.state, a.etcd)
+        assert [one.node for one in (await a.roster.read()).members] == ["a"]
+
+    trio.run(main)
+
+
+@pytest.mark.long
+def test_founder_of_a_warm_start_takes_no_learner_for_itself(member, monkeypatch):
+    """It would then count as removed, and erase the only database."""
+
+    async def main():
+        a = await founder_with_learner_in_snapshot(member, monkeypatch)
+        a.etcd.start()
+        await a.enter()
+        a.state.update(first_token=await a.roster.token(), member_id=0)
+        view = await a.roster.read()
+        view.members.sort(key=lambda one: not one.is_learner)  # etcd sorts them by random ids
+        await a.membership.reconcile(view)
+        assert a.state.config().member_id == view.members[1].id
+        await a.enter()
+        b = member("b", a)
+        await b.enter()
+        assert sorted(one.node for one in (await b.roster.read()).members) == ["a", "b"]
+        assert (await b.roster.local.get(b"/last"))[0].value == b"acknowledged"
+
+    trio.run(main)
+
+
+@pytest.mark.long
+def test_long_job_keeps_no_old_files_of_the_log(member, monkeypatch):
+    monkeypatch.setattr(etcd_process, "SNAPSHOT_ENTRIES", 10)
+
+    async def main():
+        a = member("a")
+        await a.enter()
+        await a.roster.local.txn(Txn().put(b"/first", b"kept"))
+        await a.etcd.stop()
+        a.etcd = etcd_process.EtcdProcess(a.state, is_in_ram=True)
+        a.etcd.start()
+        client = Etcd([a.address.endpoint], certificates=a.state.tls, give_up_s=math.inf)
+        for _ in range(220):  # three files and a half
+            await client.txn(Txn().delete(b"x" * 10**6))
+        log = a.state.etcd_data / WAL
+        await a.etcd.stop(0)
+        a.etcd.start()  # otherwise it deletes files only every 30 s
+        wait_until(lambda: len(list(log.glob("*.wal"))) == 1, "the deletion of old files")
+        await a.etcd.stop(0)
+        await recovery.recover(a.state, a.etcd)
+        assert (await client.get(b"/first"))[0].value == b"kept"
 
     trio.run(main)
