@@ -111,6 +111,7 @@ class _Operations(pyfuse3.Operations):
         self._mib_s, self._read, self.calls = mib_s, read, calls
         self._fds = {pyfuse3.ROOT_INODE: os.open(top, os.O_PATH)}
         self._lookups = collections.Counter({pyfuse3.ROOT_INODE: 1})
+        self._names = {}  # the latest of each inode: a descriptor keeps a temporary one
         self._due_s = {"read": 0.0, "write": 0.0}
         self._openers, self._last_openers, self._listings = {}, {}, {}
 
@@ -130,6 +131,7 @@ class _Operations(pyfuse3.Operations):
         if self._fds.setdefault(inode, fd) != fd:
             os.close(fd)
         self._lookups[inode] += 1
+        self._names[inode] = os.fsdecode(name)
         return self._attributes(inode)
 
     def _open(self, path, flags, mode, ctx):
@@ -153,7 +155,7 @@ class _Operations(pyfuse3.Operations):
 
     async def read(self, fd, offset, size):
         data = os.pread(fd, size, offset)
-        if os.readlink(f"/proc/self/fd/{fd}").endswith(CHECKPOINT_SUFFIXES):
+        if self._names[os.fstat(fd).st_ino].endswith(CHECKPOINT_SUFFIXES):
             self._read.value += len(data)
         await self._transfer("read", fd, len(data))
         return data
@@ -213,6 +215,7 @@ class _Operations(pyfuse3.Operations):
         if flags:
             raise pyfuse3.FUSEError(errno.EINVAL)
         os.rename(self._path(parent, name), self._path(new_parent, new_name))
+        self._names[os.lstat(self._path(new_parent, new_name)).st_ino] = os.fsdecode(new_name)
 
     @_handler(CALL_S)
     def open(self, inode, flags, ctx):
