@@ -4,6 +4,7 @@ Invariants:
 - No byte is returned before its block is verified, against the checksum of the block if there is one, else against
   the object's ETag and length. A corrupt block is downloaded again, and after several attempts the read fails. A
   read never returns corrupt data, or zeros in place of data.
+- Another program's file has no checksums. A node passes on its blocks with those that they had when they arrived.
 - The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
   request. Only system calls write to the backing file, also through a mapping, so a full arena causes an error, not
   a signal.
@@ -111,7 +112,7 @@ class BlockDownloader:
     async def name_nodes(self, file: PartialFile, blocks: range) -> int:
         """Asks the finder about blocks, unless it has answered. Returns how many of the first have one source."""
         named, finder = file.named, self._options.finder
-        if finder is None or file.digests is None:
+        if finder is None:
             return len(blocks)
 
         def count_alike() -> int:
@@ -138,12 +139,16 @@ class BlockDownloader:
         *publish* gets that end meanwhile. *keep_only* shortens the run to a number of blocks.
         """
         first, node, finder = None, file.named.get(run.next), self._options.finder
+        expected = None
         if node is not None and finder is not None:
             offset = file.extent(run.next)[0]
             first = await finder.find(file.ino, file.version, file.size, offset, node)
+            if first is not None and file.digests is None:
+                expected = await finder.checksum(file.ino, file.version, offset, node)
+                first = first if expected else None
         source = file.source.for_block(first, self._shared_slots)
         # a node that is still downloading passes on one block after the other
-        if run.end - run.next > 1 and not (first and first.is_downloading):
+        if run.end - run.next > 1 and not (first and (first.is_downloading or expected)):
             keep_only(0 if await self._try_run(file, run, source, publish) else 1)
         attempt = 0
         while run.next < run.end and not file.is_closed:
@@ -153,11 +158,11 @@ class BlockDownloader:
                 await self._require_room(file, arena_bytes)
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
             with self._reserving(arena_bytes):
-                if await self._try_block(file, run.next, source) or file.is_closed:
+                if await self._try_block(file, run.next, source, expected) or file.is_closed:
                     for found in source.used:
                         self._arena.sources.note(file.ino, file.version, found.key)
                     return run.next + 1
-            attempt += 1
+            attempt, expected = attempt + 1, None  # the node is not asked again
             url = await source.report_corrupt()
             message = f"{url}: wrong checksum at offset {offset}, length {length}"
             log.warning("%s (attempt %d)", message, attempt)
@@ -191,6 +196,11 @@ class BlockDownloader:
             code = errno.ENOSPC if file.full_requests else errno.EIO
             raise Unreadable(message, final=True, code=code)
 
+    def _arrived_checksums(self, file: PartialFile) -> dict[int, bytes]:
+        if file.digests is not None or self._options.finder is None:
+            return {}
+        return self._arena.sources.checksums_of(file.ino, file.version)
+
     def _receive(self, file: PartialFile, stream: StreamedRange, found: StoredObject) -> bool:
         return file.is_closed or stream.receive(self._store, found.key, found.etag, self.windows)
 
@@ -206,8 +216,10 @@ class BlockDownloader:
             return False
         is_replica, is_well = found.key.startswith(REPLICA_PREFIX), True
         slots, threads = source.slots_of(found)
+        checksums = self._arrived_checksums(file)
 
         def on_done(offset: int, checksum: bytes) -> None:
+            checksums[offset] = checksum
             if not is_replica and slots.statistics().tasks_waiting:
                 stream.cut()
             run.note_arrival()
@@ -277,14 +289,20 @@ class BlockDownloader:
                 break
         return True
 
-    async def _try_block(self, file: PartialFile, block: int, source: ReplicaReader) -> bool:
-        """Asks any copies for a block, in concurrent ranges. Returns whether it has arrived intact."""
+    async def _try_block(
+        self, file: PartialFile, block: int, source: ReplicaReader, expected: bytes | None
+    ) -> bool:
+        """Asks any copies for a block, in concurrent ranges. Returns whether it has arrived intact.
+
+        *expected*: its checksum according to another node, if the file has none.
+        """
         offset, length = file.extent(block)
         starts = iter(range(offset, offset + length, RANGE_BYTES))
         # without a piece table, a large block can be verified only when all its ranges have arrived
         of_range, of_block = (file.digests, None) if length <= RANGE_BYTES else (None, file.digests)
         checksum, missing_bytes = BlockChecksum(offset), length
         errors: list[Unreadable] = []
+        arrived: dict[int, bytes] = {}
 
         def add_to_checksum(offsets: range, is_intact: bool) -> None:
             if of_block is not None and (fd := file.descriptor()) is not None:
@@ -300,7 +318,9 @@ class BlockDownloader:
                 if errors or file.is_closed:
                     return
                 offsets = range(start, min(start + RANGE_BYTES, offset + length))
-                stream = StreamedRange(offsets, partial(_write_unless_closed, file), of_range)
+                stream = StreamedRange(
+                    offsets, partial(_write_unless_closed, file), of_range, arrived.__setitem__
+                )
                 receive = partial(self._receive, file, stream)
                 request = CopyRequest(receive, partial(add_to_checksum, offsets), stream.cut)
                 try:
@@ -323,6 +343,9 @@ class BlockDownloader:
                 file.scopes.remove(scope)
         if errors and not scope.cancel_called:
             raise errors[0]
+        if expected is not None and arrived.get(offset) != expected:
+            return False
+        self._arrived_checksums(file).update(arrived)
         return not missing_bytes and (not of_block or checksum.digest() == of_block.block(block))
 
 

@@ -246,7 +246,7 @@ class DownloadQueue:
             if file.is_buffered:
                 self._buffer.note_arrival(file, block)
             _advance(file, run)
-        if not file.is_buffered and 0 not in file.valid:
+        if not (file.is_buffered or file.is_speculative) and 0 not in file.valid:
             self._files.complete(file)
 
 

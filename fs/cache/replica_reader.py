@@ -117,6 +117,10 @@ class BlockFinder(Protocol):
         """
         ...
 
+    async def checksum(self, ino: int, version: int, offset: int, node: str) -> bytes | None:
+        """Returns the checksum with which a block has left the store, if *node* knows it."""
+        ...
+
 
 class StillHashing(StoreError):
     """A node is computing the checksums that it was asked for."""

@@ -1,4 +1,4 @@
-"""Remembers where the last downloads have come from, for `ckptfs report`."""
+"""Remembers where the last downloads have come from, for `ckptfs report`, and what they have delivered."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ class Sources:
 
     def __init__(self) -> None:
         self._sources: dict[tuple[int, int], Source] = {}
+        self._checksums: dict[tuple[int, int], dict[int, bytes]] = {}
 
     def note(self, ino: int, version: int, copy_key: str) -> None:
         """Notes that a copy has delivered bytes."""
@@ -23,3 +24,13 @@ class Sources:
 
     def of(self, ino: int, version: int) -> Source:
         return self._sources.get((ino, version), Source.UNKNOWN)
+
+    def checksums_of(self, ino: int, version: int) -> dict[int, bytes]:
+        """Returns the checksums of the blocks that have arrived, by offset, if the store has none for the file.
+
+        Downloads add to the result. With it, other nodes verify the blocks that they get from this one.
+        """
+        checksums = self._checksums[ino, version] = self._checksums.pop((ino, version), {})
+        if len(self._checksums) > FILES_KEPT:
+            del self._checksums[next(iter(self._checksums))]
+        return checksums

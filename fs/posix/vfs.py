@@ -686,6 +686,8 @@ class Vfs:
         if self.shared is not None:
             await self.shared.open_file(attr, op.op_id)
             attr = self._attr_with_contents(ino)
+        if not attr.cached and not writable and self._cache is not None:
+            attr = self._cache.fetcher.before_open(attr)
         if not attr.cached:
             if not writable and attr.size:
                 with self.keeping_open(ino):

@@ -9,10 +9,14 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import deque
+
 from fs.cache.open_files import CloseListener
 from fs.metadata.database import Index
 from fs.storage.request_metrics import Histogram
 from fs.types import Attr
+
+SAVED_KEPT = 256
 
 
 class FileStats(CloseListener):
@@ -23,6 +27,7 @@ class FileStats(CloseListener):
         self._changed: set[int] = set()
         self.save_seconds = Histogram()
         self.saved_bytes = 0
+        self.last_saved: deque[int] = deque(maxlen=SAVED_KEPT)  # inodes
         self.load_seconds = Histogram()
         self.loaded_bytes = 0
 
@@ -39,6 +44,7 @@ class FileStats(CloseListener):
         elif ino in self._changed:
             self._changed.discard(ino)
             self.saved_bytes += size_bytes
+            self.last_saved.append(ino)
             seconds = self.save_seconds
         else:
             return

@@ -78,6 +78,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.PeekRequest: Command(_OWNERS),
     requests.RulesRequest: Command(_MANAGERS),
     requests.DrainRequest: Command(_MANAGERS),
+    requests.ColdStartRequest: Command(_MANAGERS),
     requests.JobEndRequest: Command(_MANAGERS),
     requests.UploadsRequest: Command(_NOBODY, Role.PUBLISHER),
     requests.StatesRequest: Command(_NOBODY, Role.PUBLISHER),

@@ -5,7 +5,7 @@ A *path* is relative to the mount. A worker ignores fields that its release does
 
 from __future__ import annotations
 
-from typing import Any, Generic, Literal, TypeVar, cast, get_args
+from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args
 
 import msgspec
 
@@ -90,6 +90,14 @@ class DrainRequest(Request[answers.DrainAnswer], tag="drain"):
 
     timeout_s: float | None = None
     confirm: bool = False
+
+
+class ColdStartRequest(Request[answers.Answer], tag="cold_start"):
+    """Prefetches for the node at *position* among the *nodes* of a job. *names*: those in its command."""
+
+    position: Annotated[int, msgspec.Meta(ge=0)] = 0
+    nodes: Annotated[int, msgspec.Meta(ge=1)] = 1
+    names: list[str] = []
 
 
 class JobEndRequest(Request[answers.DrainAnswer], tag="job_end"):

@@ -12,6 +12,7 @@ from fs.fuse import tether
 from mount.console.output import say_error
 from mount.run.claiming.presence import StartPresence
 from mount.run.mounting.job_mount import JobMount
+from mount.run.mounting.prefetch import start_prefetch
 from mount.run.node import processes
 from mount.run.node.namespace_view import JobView
 from mount.run.output.relay import Relay
@@ -60,6 +61,7 @@ def run_command(
     finally:
         team.watch()
     relay.start()
+    end_prefetch = start_prefetch(mount, team.meeting, view.covered or mount.path)
     was_deleted = False
     while (status := command.wait(WATCH_S)) is None:
         if not was_deleted and (was_deleted := mount.is_deleted()):
@@ -72,6 +74,7 @@ def run_command(
         presence.note_signal(command.signalled_s)
         if math.isfinite(command.signalled_s):
             team.note_signal()
+    end_prefetch()
     return CommandEnd(status, began_ns, command.signalled_s)
 
 

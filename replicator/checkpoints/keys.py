@@ -17,6 +17,7 @@
     vacant/files/<node>        Vacancy: a lost node's part of the newest checkpoints
     vacant/open/<hash>         OpenVacancy, until another node takes the place of that node
     vacant/news                empty; written after new vacancies
+    prefetch/reads, saves      empty; written when a job does that during its prefetch
 
 Without the last part, the functions below return the common beginning of all such keys.
 """
@@ -36,6 +37,7 @@ log = logging.getLogger("ckptfs.keeper")
 
 KEEPER, HOLD, HELD, WRITING, ENDED = b"keeper/", b"hold/", b"held/", b"writing/", b"ended/"
 VACANCY_FILES, VACANCY_OPEN, VACANCY_NEWS = b"vacant/files/", b"vacant/open/", b"vacant/news"
+PREFETCH_NEWS = b"prefetch/"
 PARTS = b"keeper-parts/"
 MEMBERS, UPLOADS = "members", "uploads"
 

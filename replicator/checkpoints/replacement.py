@@ -14,10 +14,9 @@ import time
 import trio
 
 from fs.cache.manager import CacheManager
+from fs.cache.prefetch import Prefetcher
 from fs.errors import CkptfsError, FsError
-from fs.metadata.bucket_entries import path_of_key
 from fs.threads import for_each
-from fs.types import ROOT_INO, Attr
 from replicator.checkpoints.keys import VACANCY_NEWS
 from replicator.checkpoints.vacancies import Vacancies, Vacancy
 from replicator.etcd import EtcdError, Kv, follow
@@ -37,13 +36,10 @@ class Replacement:
         self, metadata: ClusterMetadata, cache: CacheManager, *, share: float, lease_s: float
     ) -> None:
         self._metadata = metadata
-        self._arena = metadata.open_files.arena
-        self._cache = cache
-        self._share = share
+        self._prefetcher = Prefetcher(metadata.catalog, metadata.open_files, cache, share)
         self._wait_s = WAIT_LEASES * lease_s + WAIT_MARGIN_S
         self._started_ns = time.time_ns()
         self._vacancies = Vacancies(metadata.etcd)
-        self._fetching: dict[int, int] = {}  # sizes by node id
 
     async def run(self) -> None:
         """Returns when the files are fetched, or when it is clear that this node replaces none."""
@@ -61,8 +57,12 @@ class Replacement:
 
         async def fetch(file: tuple[str, int]) -> None:
             try:
-                attr = await self._look_up(file[0])
-                if attr is not None and attr.version == file[1] and await self._fetch(attr):
+                attr = await self._prefetcher.look_up(file[0])
+                if (
+                    attr is not None
+                    and attr.version == file[1]
+                    and await self._prefetcher.fetch_whole(attr)
+                ):
                     fetched.append(attr.size)
             except (FsError, CkptfsError) as error:
                 log.info("cannot fetch %s in advance: %s", file[0], error)
@@ -95,35 +95,3 @@ class Replacement:
                     log.debug("cannot look for a node to replace: %s", error)
             nursery.cancel_scope.cancel()
         return vacancy
-
-    async def _look_up(self, key: str) -> Attr | None:
-        parent, attr = ROOT_INO, None
-        for name in path_of_key(key) or ():
-            if (attr := await self._metadata.catalog.lookup(parent, name)) is None:
-                return None
-            parent = attr.ino
-        return attr
-
-    async def _fetch(self, attr: Attr) -> bool:
-        """Fetches a file if it fits. Returns whether it is cached."""
-        if attr.cached or attr.ino in self._fetching:
-            return bool(attr.cached)
-        if attr.size > self._spare_bytes() and not await self._arena.wants_disk(attr.size, False):
-            return False
-        self._fetching[attr.ino] = attr.size
-        try:
-            await self._cache.fetcher.ensure_cached(attr.ino)
-        finally:
-            del self._fetching[attr.ino]
-        return True
-
-    def _spare_bytes(self) -> int:
-        """Returns how much memory is free, and not needed by writers, replicas or running downloads."""
-        arena, space = self._arena, self._arena.space()
-        running = (
-            max(0, size - arena.allocated_bytes(ino)) for ino, size in self._fetching.items()
-        )
-        expected_bytes = arena.incoming_bytes() + self._cache.admission.expected_write_bytes()
-        return (
-            space.free_bytes - int(space.size_bytes * self._share) - expected_bytes - sum(running)
-        )

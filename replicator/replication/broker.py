@@ -19,7 +19,7 @@ import xxhash
 from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.types import InodeNumber
 
-MAX_BLOCKS = 4096
+MAX_BLOCKS = 16_384  # 128 GiB for each node: a prefetch ends before the first reader asks
 MAX_READERS = 32  # of one block, that can still be named
 MAX_NAMED = 2
 MAX_DISTANCE = 8

@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from collections.abc import Callable
@@ -28,6 +29,7 @@ from fs.threads import run_in_thread
 from replicator.membership import Membership
 from replicator.replication.broker import BlockKey, Broker, broker_of
 from replicator.replication.locations import ReplicaLocations
+from replicator.transport.messages import ArrivedChecksum
 from replicator.transport.peer_client import PeerClient, PeerKey
 
 log = logging.getLogger("ckptfs.peers")
@@ -99,6 +101,13 @@ class SharedReads:
                 return FoundBlock(found, is_downloading=True)
             except StoreError as error:
                 log.debug("reading a block of inode %d from its source: %s", ino, error)
+        return None
+
+    async def checksum(self, ino: int, version: int, offset: int, node: str) -> bytes | None:
+        """Returns the checksum with which a block has left the store, if *node* knows it."""
+        question = ArrivedChecksum(self._node_ids.ino(ino), version, offset)
+        with trio.move_on_after(MAX_WAIT_S), contextlib.suppress(StoreError):
+            return bytes(await self._ask(node, self._peers.ask, node, question, bytes)) or None
         return None
 
     def _is_last_holder(self, ino: int) -> bool:

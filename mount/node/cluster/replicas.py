@@ -156,6 +156,9 @@ class ClusterReplicas:
                     return await self.synced_copies.answer(question)
                 case messages.PiecesRequest():
                     return await self._sync_requests.answer(question)
+                case messages.ArrivedChecksum(number, version, offset):
+                    sources, ino = core.open_files.arena.sources, core.index.node_ids.node(number)
+                    return sources.checksums_of(ino, version).get(offset, b"")
                 case messages.Poll():
                     if uploader is None:
                         raise messages.Refused("this node has no object store", retry=True)
