@@ -441,7 +441,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     @property
     def store_directory(self) -> str:
         """The path of a directory store; otherwise empty."""
-        return self.durable.removeprefix("file://") if self.durable.startswith("file:") else ""
+        is_directory = self.durable.startswith("file:")
+        return self.durable.removeprefix("file://").rstrip("/") if is_directory else ""
 
     def at(self, mountpoint: str) -> Settings:
         """Makes the paths of rules relative to *mountpoint*.

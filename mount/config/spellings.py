@@ -64,10 +64,20 @@ def normalise(key: str, value: Any) -> Any:
         value = str(value)
     if not isinstance(value, str) or key in VERBATIM:
         return value
-    text = value.strip().strip("\ufeff\u200b").strip()
+    text = trimmed(value)
     with contextlib.suppress(ValueError, ConfigError):
         return _CONVERSIONS[key](text) if key in _CONVERSIONS else _typed(key, text)
     return text
+
+
+def trimmed(text: str) -> str:
+    """Removes the invisible characters around a value."""
+    return text.strip().strip("\ufeff\u200b").strip()
+
+
+def directory_url(path: str) -> str:
+    """Returns the URL of an absolute path. If the name ends in a space, a slash keeps that from being trimmed."""
+    return f"file://{path}{'/' * (trimmed(path) != path)}"
 
 
 def from_working_directory(key: str, value: Any) -> Any:
@@ -75,7 +85,7 @@ def from_working_directory(key: str, value: Any) -> Any:
     if not isinstance(value, str) or not value or value.startswith(("/", "~")) or "://" in value:
         return value
     if key == "durable" and (value.startswith(("./", "../")) or os.path.isdir(value)):
-        return f"file://{os.path.abspath(value)}"
+        return directory_url(os.path.abspath(value))
     return os.path.abspath(value) if key in _PATHS else value
 
 
@@ -105,7 +115,7 @@ def _store_url(text: str) -> str:
     path = os.path.expanduser(re.sub(r"^file:(//localhost(?=/)|//)?", "", url))
     if not path.startswith("/"):
         return url
-    return "file:///" + os.path.normpath(path).lstrip("/")
+    return directory_url("/" + os.path.normpath(path).lstrip("/"))
 
 
 def _cluster_url(text: str) -> str:

@@ -16,6 +16,7 @@ from fs.storage.base import HIDDEN
 from fs.syscalls import memfd_create
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
+from mount.config.spellings import directory_url, trimmed
 from mount.console.output import warn_of_repeats
 from mount.run.life import run_job
 from mount.run.mounting import covering
@@ -127,7 +128,8 @@ def run(
         covering.require_directory(over, may_create="--read-only" not in options)
     given = _with_absolute_paths(options if over is None else ("--over", over, *options))
     if over is not None:
-        mountpoint, options = Path(over), (*options, "--durable", os.path.realpath(over))
+        mountpoint = Path(over)
+        options += "--durable", directory_url(os.path.realpath(over))
     loaded, options = _load_settings(context, options)
     environ = allocation.own_variables(os.environ)
     settings, step = loaded.settings, find_step(environ, socket.gethostname(), nodes, node_rank)
@@ -137,6 +139,7 @@ def run(
         raise click.UsageError(
             "--restart-follows needs --over or --durable: the next start finds the files by their store"
         )
+    _require_same_name(settings, mountpoint)
     _require_writable(settings)
     arguments = RunArguments(
         command=command,
@@ -200,6 +203,15 @@ def _copy_in_memory(data: bytes) -> Path:
     path = Path(f"{OWN_FDS}{memfd_create('config')}")
     path.write_bytes(data)
     return path
+
+
+def _require_same_name(settings: Settings, mountpoint: Path | None) -> None:
+    """Refuses --durable "run " --mountpoint "run ". Settings are trimmed, so the store would be another directory."""
+    path = os.path.abspath(mountpoint or "/")
+    if path != trimmed(path) == settings.store_directory:
+        raise click.UsageError(
+            f"{path!r}: ends in an invisible character, which --durable drops; remove it, or use --over"
+        )
 
 
 def _require_writable(settings: Settings) -> None:

@@ -144,6 +144,15 @@ def test_unwritable_directory_is_refused_unless_read_only(account):
     assert account.run(f"{RUN} --over ../other --read-only -- cat ../other/w.pt") == "theirs\n"
 
 
+@pytest.mark.parametrize("end", ["\r", pytest.param(" ", marks=pytest.mark.long)])
+def test_name_of_the_directory_keeps_its_last_character(account, end):
+    job = 'cd "$CKPTFS_DIR"; stat -fc %T .; echo new > w.pt; ckptfs wait .'
+    line = f"mkdir run 'run{end}'; echo old > run/w.pt; {RUN} --over 'run{end}' -- $JOB"
+    assert account.run(line, job).startswith("fuse")
+    texts = [(account.store / name / "w.pt").read_text() for name in ("run", f"run{end}")]
+    assert texts == ["old\n", "new\n"]
+
+
 def test_job_needs_no_room_for_the_lines_of_ckptfs(account):
     line = f"{RUN} --over . -- touch w.pt 2> /dev/full; find /dev/shm -type f; ls"
     assert account.run(line) == "w.pt\n"
