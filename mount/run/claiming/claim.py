@@ -32,7 +32,7 @@ from mount.run.meeting.meeting import CLAIM_NOTE
 from mount.run.node.places import is_free
 from mount.run.node.processes import pause_start
 from mount.run.node.start_waits import NOTICE_S, Stopwatch, WaitNotice
-from mount.run.scheduler.step import JobStep
+from mount.run.scheduler.step import UNKNOWN_LAUNCHER, JobStep
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
 
@@ -112,6 +112,7 @@ class Predecessor(NamedTuple):
 class JobClaim:
     """The claim of the mount *run* on a *store*, and its note on the *board* there. *covers*: under --over.
 
+    `hint`: ends a message about another owner, which may be a rank of the same job.
     `is_unwritten`: the job has ended, and no node has changed a file.
     """
 
@@ -127,6 +128,7 @@ class JobClaim:
         self._covers = covers
         self.store = store
         self._job, self._restarts = (step.job, step.restarts) if step.step else ("", 0)
+        self.hint = f"; {UNKNOWN_LAUNCHER}" * step.lacks_launcher
         self._run = run
         self._board = board
         self._silence = Silence()
@@ -163,9 +165,9 @@ class JobClaim:
             if not refusal:
                 return Predecessor(owner.id, record is not None)
             if waited.look() > CLAIM_S:
-                raise CkptfsError(refusal)
+                raise CkptfsError(refusal + self.hint)
             if not has_said:
-                say_error(f"waiting up to {CLAIM_S:.0f} s: {refusal}")
+                say_error(f"waiting up to {CLAIM_S:.0f} s: {refusal}{self.hint}")
                 has_said = True
             notice.update(f"the end of the last owner of {self.store.describe()}")
             pause_start(LOOK_S)

@@ -36,7 +36,7 @@ from fs.storage.boards import ERRORS, Board, NotPrivate, PrivateBoard
 from mount.run.node.job_mark import joined_name
 from mount.run.node.processes import pause_start
 from mount.run.node.start_waits import FIRST_NOTICE_S, NOTICE_S, Stopwatch, WaitNotice, is_outage
-from mount.run.scheduler.step import JobStep, unique_name
+from mount.run.scheduler.step import UNKNOWN_LAUNCHER, JobStep, unique_name
 
 ALONE_S = 30.0  # a node that may have a store of its own waits this long for a second node
 GATHER_S = 300.0  # the same if that one may be late
@@ -447,6 +447,8 @@ def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False)
             )
             if may_be_alone:
                 hint = "; if each node has its own store, pass --nodes 1"
+            if step.may_be_alone:  # its variables may count ranks, and not nodes
+                hint += f"; {UNKNOWN_LAUNCHER}"
             notice.update(main.awaited() + hint)
             pause_start(pause_s)
     finally:

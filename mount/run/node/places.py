@@ -21,7 +21,7 @@ from mount.config.settings import Settings
 from mount.lifecycle import MountBusy
 from mount.run.node.processes import pause_start
 from mount.run.node.start_waits import FIRST_NOTICE_S, WaitNotice
-from mount.run.scheduler.step import JobStep
+from mount.run.scheduler.step import UNKNOWN_LAUNCHER, JobStep
 from mount.system import namespaces
 from mount.system.run_dir import RunDir, base_dir
 
@@ -133,7 +133,8 @@ def reserved(run: RunDir, patience_s: float = 0) -> Iterator[int]:
         if running_fd is None:
             raise MountBusy(
                 f"{run.name}: another `ckptfs run` on this node has the same object store or name; "
-                "start all tasks with one srun or mpirun, wait until it ends, or choose another --durable"
+                f"start all tasks with one srun or mpirun, wait until it ends, or choose another --durable; "
+                f"{UNKNOWN_LAUNCHER}"
             )
         stack.callback(_unlock, running, running_fd)
         while (ending_fd := _lock(ending)) is None:

@@ -6,6 +6,8 @@ import contextlib
 import math
 import os
 import re
+import shutil
+import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -15,10 +17,33 @@ from mount.run.scheduler.step import MAX_NODES, JobStep
 _CPUS = re.compile(r"[0-9]+(?:\(x([0-9]{1,5})\))?")  # "72(x2),36" are three nodes
 _OF_STEP = re.compile(r"SLURM_STEP_\w+")
 _OF_RANK = re.compile(r"(GROUP_|PMI_|PET_NODE_|OMPI_COMM_WORLD_)RANK")
-REMOTE_LAUNCHERS = "srun", "ssh", "pdsh"
+REMOTE_LAUNCHERS = "srun", "ssh", "pdsh", "aprun"
+# The file PALS_APINFO begins with its version, and has the number of ranks at this offset (pals_header_t.npes).
+_APINFO = struct.Struct("=i76xi")
+_APINFO_VERSIONS = range(1, 6)
 
 
 def own_variables(environ: Mapping[str, str], proc: Path = Path("/proc")) -> Mapping[str, str]:
+    """Returns the variables that describe this process, for mount.run.scheduler.step."""
+    environ = _without_submitter(environ, proc)
+    if environ.get("SLURM_JOB_ID") and "PALS_LOCAL_SIZE" not in environ:
+        # on a Cray, srun imitates most variables of PALS
+        return {name: value for name, value in environ.items() if not name.startswith("PALS_")}
+    if "PMI_SIZE" not in environ and (ranks := _ranks_of_pals(environ)):
+        return {**environ, "PMI_SIZE": str(ranks)}
+    return environ
+
+
+def _ranks_of_pals(environ: Mapping[str, str]) -> int:
+    """Returns the number of ranks of Cray's mpiexec, or 0. With PMIx, no variable has it."""
+    with contextlib.suppress(KeyError, OSError, struct.error):
+        with open(environ["PALS_APINFO"], "rb") as file:
+            version, ranks = _APINFO.unpack(file.read(_APINFO.size))
+        return int(ranks) if version in _APINFO_VERSIONS else 0
+    return 0
+
+
+def _without_submitter(environ: Mapping[str, str], proc: Path) -> Mapping[str, str]:
     """Leaves out the step and the rank that have submitted this batch script. sbatch passes all variables on."""
     job, task = environ.get("SLURM_JOB_ID", ""), environ.get("SLURM_TASK_PID", "")
     if not (job.isdecimal() and task.isdecimal() and environ.get("SLURM_STEP_ID")):
@@ -95,7 +120,8 @@ def time_limit_s(environ: Mapping[str, str]) -> float:
 
 def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
     """Returns why a command may start ranks that are not its children, and the remedy; or ""."""
-    if (launcher := os.path.basename(command[0])) in REMOTE_LAUNCHERS:
+    launcher = os.path.basename(command[0])
+    if launcher in REMOTE_LAUNCHERS or (step.nodes == 1 and _is_remote_mpi(command[0])):
         return f"the ranks of {launcher} would not see a mount; put `ckptfs run` after {launcher}"
     if step.idle_nodes:
         return (
@@ -103,3 +129,11 @@ def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
             "--nodes 1 if only this node uses the directory"
         )
     return ""
+
+
+def _is_remote_mpi(program: str) -> bool:
+    """Under PBS, mpiexec uses all nodes of the job. That of Cray leaves even local ranks to a daemon."""
+    if os.path.basename(program) not in ("mpiexec", "mpirun"):
+        return False
+    hosts = set(_read(Path(os.environ.get("PBS_NODEFILE", ""))).split())
+    return len(hosts) > 1 or "pals" in Path(os.path.realpath(shutil.which(program) or "/")).parts

@@ -11,6 +11,8 @@ from typing import NamedTuple
 from mount.config.settings import ConfigError
 
 MAX_NODES = 100_000
+FLAGS_REMEDY = "start `ckptfs run` once on each node, with --nodes COUNT --node-rank RANK"
+UNKNOWN_LAUNCHER = f"if ckptfs does not know the launcher of this job's ranks, {FLAGS_REMEDY}"
 _MAX_STEP = 0xFFFFFFF0  # SLURM_MAX_NORMAL_STEP_ID
 _NUMBER = re.compile(r"[0-9]{1,10}")
 _FIXED_COUNT = re.compile(r"([0-9]{1,5})(:\1)?")  # torchrun also accepts MIN:MAX
@@ -31,18 +33,22 @@ class _Launcher(NamedTuple):
 _OPEN_MPI = _Launcher("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PMIX_NAMESPACE")
 _KUBEFLOW = _Launcher("PET_NNODES", "PET_NODE_RANK", "PET_RDZV_ID")  # it sets them for torchrun
 _MPICH = _Launcher("PMI_SIZE", "PMI_RANK")  # also Intel MPI, and srun --mpi=pmi2
+_PALS = _Launcher("PMI_SIZE", "PALS_RANKID", "PALS_APID")  # mpiexec and aprun of HPE Cray
 _PLAIN = _Launcher("WORLD_SIZE", "RANK")
 _LAUNCHERS = (
     _OPEN_MPI,
+    _PALS,
     _MPICH,
     _KUBEFLOW,
     _Launcher("SKYPILOT_NUM_NODES", "SKYPILOT_NODE_RANK", "SKYPILOT_TASK_ID"),
     _Launcher("GROUP_WORLD_SIZE", "GROUP_RANK"),  # torchrun sets them for its children
     _PLAIN,
 )
-_COUNTING_TASKS = _OPEN_MPI, _MPICH, _PLAIN  # the others count nodes
+_COUNTING_TASKS = _OPEN_MPI, _PALS, _MPICH, _PLAIN  # the others count nodes
 _TASKS_ON_NODE = (
     _Launcher("OMPI_COMM_WORLD_LOCAL_SIZE", _OPEN_MPI.rank, _OPEN_MPI.job),
+    _Launcher("PALS_LOCAL_SIZE", _PALS.rank, _PALS.job),
+    _Launcher("PMI_LOCAL_SIZE", _PALS.rank, _PALS.job),
     _Launcher("MPI_LOCALNRANKS", _MPICH.rank),
 )
 _REPEATED = re.compile(r"([0-9]{1,6})(?:\(x([0-9]{1,6})\))?")
@@ -95,6 +101,11 @@ class JobStep(NamedTuple):
         return not self.step and self.share == 1
 
     @property
+    def lacks_launcher(self) -> bool:
+        """Whether neither flags nor variables tell of other nodes. An unknown launcher may have started some."""
+        return self.most_nodes == 1 and self.step in ("", "batch")
+
+    @property
     def key(self) -> str:
         """A word that is the same on all nodes of the step."""
         text = ascii((self.job, self.step, self.restarts, self.nodes, self.elastic_nodes))
@@ -114,6 +125,9 @@ def find_step(
         return _of_variables(environ, host)
     if nodes == 1 and rank is None:
         rank = 0
+    number = environ.get("PALS_NODEID", "")
+    if rank is None and _PALS.nodes not in environ and _NUMBER.fullmatch(number):
+        rank = int(number)  # mpiexec gives all nodes the same flags
     if nodes is None or rank is None:
         step = _of_variables(environ, host)
         if step.nodes == 1:

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import stat
+import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -24,7 +25,8 @@ from mount.run.claiming.claim import release
 from mount.run.command import run
 from mount.run.meeting import meeting
 from mount.run.meeting.meeting import Stage
-from mount.run.scheduler.step import JobStep, find_step, lone_step
+from mount.run.scheduler.allocation import own_variables, why_ranks_miss_mount
+from mount.run.scheduler.step import JobStep, find_step, find_tasks, lone_step
 from mount.system.run_dir import RunDir
 from tests.mount.run.test_cluster import with_etcd
 from tests.s3.bucket import PREFIX, Bucket
@@ -65,6 +67,32 @@ def test_the_launcher_of_this_process_counts():
     assert find_step(slurm | ranks, "h").nodes == 2
     assert find_step(ranks | {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "1"}, "h").nodes == 1
     assert find_step(ranks | {"PET_NNODES": "1", "PET_NODE_RANK": "0"}, "h") == lone_step("h")
+
+
+def test_cray_with_pmix_has_its_size_in_a_file(tmp_path):
+    pals = {"APINFO": str(tmp_path / "apinfo"), "RANKID": "13", "NODEID": "1", "LOCAL_SIZE": "12"}
+    environ = {f"PALS_{name}": value for name, value in pals.items()}
+    # a container may lack the file
+    assert find_step(own_variables(environ), "h") == lone_step("h")
+    assert find_step(own_variables(environ), "h", nodes=2) == JobStep("", "", 0, 2, 1, "h-1")
+    # size, offset and count of profiles, commands, ranks and nodes
+    tables = 40, 0, 0, 12, 0, 1, 12, 0, 24, 68, 0, 2
+    for version, counts in ((1, (24, 12)), (5, (24, 12)), (99, (1, 1))):
+        (tmp_path / "apinfo").write_bytes(struct.pack("iN" + "NNi" * 4, version, 0, *tables))
+        step = find_step(own_variables(environ), "h")
+        assert (step.nodes, step.share) == counts
+
+
+def test_batch_script_ignores_the_pals_of_its_submitter():
+    environ = {"SLURM_JOB_ID": "7", "PALS_RANKID": "0", "PMI_LOCAL_SIZE": "4"}
+    assert find_tasks(own_variables(environ)).size == 1
+
+
+def test_mpiexec_of_several_nodes_gets_no_mount(tmp_path, monkeypatch):
+    monkeypatch.setenv("PBS_NODEFILE", str(tmp_path / "nodes"))
+    for hosts, command, is_bare in (("aa", "mpiexec", 0), ("ab", "sh", 0), ("ab", "mpiexec", 1)):
+        (tmp_path / "nodes").write_text("\n".join(hosts))
+        assert bool(why_ranks_miss_mount(lone_step("a"), [command])) == is_bare
 
 
 def test_any_variables_and_flags_give_a_valid_step():
@@ -320,6 +348,7 @@ def test_short_spelling_and_flags_refuse_mistakes(tmp_path, monkeypatch):
     for options, text in (
         (f"--over {tmp_path} --durable=/x", "replaces --durable"),
         ("--over s3://bucket/run", "not a directory"),
+        (f"--durable {tmp_path}\u200b --mountpoint {tmp_path}\u200b", "invisible character"),
         ("--nodes 2", "both --nodes and --node-rank"),
         ("--nodes 2 --node-rank 2", "must be below"),
         ("--nodes 2 --node-rank 1", "needs --durable"),

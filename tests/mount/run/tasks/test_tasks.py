@@ -56,6 +56,13 @@ def mpich(layout, rank):
     }
 
 
+def cray(layout, rank):
+    node = sorted(set(layout)).index(layout[rank])
+    pals = {"APID": "7a", "RANKID": rank, "NODEID": node, "LOCAL_SIZE": layout.count(layout[rank])}
+    named = {f"PALS_{name}": value for name, value in pals.items()}
+    return named | {"PBS_JOBID": "7.pbs", "PMI_SIZE": len(layout), "PMI_RANK": rank}
+
+
 def start(site, layout, rank, script, *options, step=0):
     node = layout[rank]
     if node not in site.nodes:
@@ -75,7 +82,7 @@ def await_clean_end(site):
     assert site.is_released()
 
 
-@pytest.mark.parametrize("launcher", [srun, open_mpi, mpich])
+@pytest.mark.parametrize("launcher", [srun, open_mpi, mpich, cray])
 def test_nodes_meet_in_any_distribution_of_tasks(tmp_path, launcher):
     rng = random.Random(1)
     for layout in ["aaaa", "abb", *(rng.choices("abcd", k=rng.randint(2, 9)) for _ in range(4))]:
