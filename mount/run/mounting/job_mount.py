@@ -10,12 +10,13 @@ import contextlib
 import json
 import math
 import os
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from fs.errors import STORE_CHANGED, STORE_OWNED, CkptfsError
-from fs.safety_times import CLAIM_S
+from fs.safety_times import CLAIM_S, LOOK_S
 from fs.storage.base import ObjectStore
 from mount.config import active
 from mount.config.loader import LoadedSettings
@@ -38,6 +39,7 @@ from mount.system.shared_state import OWNERS_FILE
 from mount.system.small_files import replace_text
 
 RETRY_S = 5.0
+Look = Callable[[], None]
 
 
 class MountFailed(JobError):
@@ -128,17 +130,17 @@ class JobMount:
             result = self._mount_node(node, path, ["--new-cluster"], owner_id)
             return str(result["join"]), path.read_text()
 
-    def join(self, node: str, address: str, token: str) -> None:
-        """Raises JobError."""
+    def join(self, node: str, address: str, token: str, look: Look) -> None:
+        """Raises JobError. *look*: is called during a long wait, and raises if the cluster will never answer."""
         with token_file(self.run) as path:
             path.write_text(token)
-            self._mount_node(node, path, ["--join", address])
+            self._mount_node(node, path, ["--join", address], look=look)
 
-    def join_late(self, node: str, address: str, token: str) -> None:
+    def join_late(self, node: str, address: str, token: str, look: Look) -> None:
         """Joins a running job with an empty arena. Raises CkptfsError."""
         unmounting.unmount(self.run)
         self.start_empty()
-        self.join(node, address, token)
+        self.join(node, address, token, look)
         self.record_claim("", {node: place_of(self.run)})
 
     def record_claim(self, owner_id: str, places: dict[str, str]) -> None:
@@ -153,22 +155,27 @@ class JobMount:
         self.claim.record(owner_id, places, addresses)
 
     def _mount_node(
-        self, node: str, token: Path, how: list[str], owner_id: str = ""
+        self, node: str, token: Path, how: list[str], owner_id: str = "", look: Look | None = None
     ) -> dict[str, Any]:
         self._is_cluster = True
         options = [*how, "--token-file", str(token), *(["--node", node] if node else [])]
         # it shares its machine with the nodes of other jobs
         options += ["--port", str(self.settings.port or 0)]
-        return self._mount([*options, "--state-dir", str(state_directory(self.run))], owner_id)
+        return self._mount(
+            [*options, "--state-dir", str(state_directory(self.run))], owner_id, look
+        )
 
-    def _mount(self, options: Sequence[str], owner_id: str = "") -> dict[str, Any]:
+    def _mount(
+        self, options: Sequence[str], owner_id: str = "", look: Look | None = None
+    ) -> dict[str, Any]:
         """Returns the result of `ckptfs mount --json`. Waits if another job has just claimed the store."""
         if not self.path.exists():
             self.path.mkdir(mode=0o700, parents=True)
             self._is_new_directory = True
-        status, result = self._try(options, owner_id)
+        status, result = self._try(options, owner_id, look)
         if result.get("code") == STORE_OWNED:
-            say(f"ckptfs: waiting up to {CLAIM_S:.0f} s: {result['error']}", err=True)
+            hint = self.claim.hint if self.claim else ""
+            say(f"ckptfs: waiting up to {CLAIM_S:.0f} s: {result['error']}{hint}", err=True)
         # attempts, not seconds: each may have waited for the store
         for _ in range(0 if self.is_warm and self._is_cluster else math.ceil(CLAIM_S / RETRY_S)):
             if result.get("code") == STORE_CHANGED:
@@ -177,7 +184,7 @@ class JobMount:
                 pause_start(RETRY_S)
             else:
                 break
-            status, result = self._try(options, owner_id)
+            status, result = self._try(options, owner_id, look)
         if status:
             error = result.get("error", f"cannot mount; see {self.run.log}")
             raise MountFailed(error, max(1, status))
@@ -185,7 +192,9 @@ class JobMount:
         self._busy_fd = os.open(self.path, os.O_PATH)
         return result
 
-    def _try(self, options: Sequence[str], owner_id: str = "") -> tuple[int, dict[str, Any]]:
+    def _try(
+        self, options: Sequence[str], owner_id: str = "", look: Look | None = None
+    ) -> tuple[int, dict[str, Any]]:
         self.run.make()
         self.mark.write(self.run)
         if owner_id:
@@ -196,7 +205,16 @@ class JobMount:
             whom += f", which needs the node at {address} (a firewall must not block it)"
         whom += f"; see {self.run.log}"
         arguments = ["mount", str(self.path), *self._options, *options]
-        status, output = run_ckptfs(arguments, self._env, lambda: notice.update(whom))
+        looked_s = time.monotonic()
+
+        def on_waiting() -> None:
+            nonlocal looked_s
+            notice.update(whom)
+            if look is not None and time.monotonic() > looked_s + LOOK_S:
+                look()
+                looked_s = time.monotonic()
+
+        status, output = run_ckptfs(arguments, self._env, on_waiting)
         try:
             return status, dict(json.loads(output.replace(JOIN_ADVICE, "")))  # not for jobs
         except ValueError:

@@ -22,7 +22,7 @@ from mount.protocol.errors import CommandError
 from mount.protocol.requests import CheckpointsRequest
 from mount.run.claiming.claim import Predecessor, place_of
 from mount.run.meeting.meeting import pauses
-from mount.run.mounting.job_mount import JobMount, MountFailed
+from mount.run.mounting.job_mount import JobMount, Look, MountFailed
 from mount.run.node import unmounting
 from mount.run.node.processes import JobError, pause_start
 from mount.run.node.start_waits import NOTICE_S, WaitNotice, patiently
@@ -141,14 +141,14 @@ class NodeStart:
         with _or_cold(f"the mount of node {plan.founder}"):
             return mount.found(plan.founder)
 
-    def join_warm(self, node: str, plan: StartPlan, address: str, token: str) -> None:
-        """Raises NotWarm."""
+    def join_warm(self, node: str, plan: StartPlan, address: str, token: str, look: Look) -> None:
+        """Raises NotWarm, NodeFailed."""
         mount = self._mount
         if node not in plan.survivors:
             mount.start_empty()
         mount.is_warm = True
         with _or_cold(f"the mount of node {node}"):
-            mount.join(node, address, token)
+            mount.join(node, address, token, look)
 
     def drop_earlier_database(self) -> None:
         """Call it when the warm start has succeeded."""

@@ -20,6 +20,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable
+from functools import partial
 
 from fs.errors import CkptfsError
 from mount.run.meeting.meeting import Meeting, Stage, listed, pauses
@@ -95,7 +96,7 @@ class TeamStart:
             else:
                 invitation = self._await_invitation(plan, "cold")
                 mount.start_empty()
-                mount.join(meeting.node, *invitation)
+                mount.join(meeting.node, *invitation, partial(self._look_at_others, is_warm=False))
         if is_founder:  # it is the last, so no command runs without the record of the nodes
             self._await(lambda: meeting.nodes - {meeting.node} - meeting.at(Stage.MOUNTED))
             start.announce(plan, offers)
@@ -123,7 +124,8 @@ class TeamStart:
                 self._await(lambda: others - meeting.posted("back"), is_warm=True)
                 meeting.post("warm", node)
             else:
-                start.join_warm(node, plan, *self._await_invitation(plan, "warm"))
+                invitation = self._await_invitation(plan, "warm")
+                start.join_warm(node, plan, *invitation, self._look_at_others)
                 meeting.post("back", node, self._own_address())
                 self._await(lambda: {plan.founder} - meeting.posted("warm"), is_warm=True)
             start.drop_earlier_database()
@@ -178,10 +180,10 @@ class TeamStart:
             seconds = min(pause_s, short_s) if time.monotonic() < slow_s else pause_s
             meeting.pause(self._notice, f"{listed('node', sorted(missing))} to mount", seconds)
 
-    def _look_at_others(self) -> None:
+    def _look_at_others(self, *, is_warm: bool = True) -> None:
         self._meeting.refresh()
-        self._require_no_failure(is_warm=True)
-        self._require_no_death(is_warm=True)
+        self._require_no_failure(is_warm=is_warm)
+        self._require_no_death(is_warm=is_warm)
 
     def _require_no_failure(self, *, is_warm: bool) -> None:
         meeting = self._meeting
@@ -196,7 +198,7 @@ class TeamStart:
         meeting, run = self._meeting, self._mount.run
         if time.monotonic() < self._deaths_s:
             return
-        if not run.is_live():
+        if self._mount.is_mounted and not run.is_live():
             raise NodeFailed(f"the mount has ended early; see {run.log}")
         addresses = self._founder
         if is_warm and not addresses:

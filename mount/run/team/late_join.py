@@ -22,6 +22,7 @@ from mount.system.run_dir import RunDir
 POLL_S = 4.0
 # It is handed out during the first half of this time, and revoked when the nodes have mounted.
 TOKEN_S = 3 * 3600.0
+ENDED = "the job has ended while this node was joining it; start it again"
 
 
 def join_running(meeting: Meeting, mount: JobMount) -> None:
@@ -30,11 +31,17 @@ def join_running(meeting: Meeting, mount: JobMount) -> None:
     notice = WaitNotice(FIRST_NOTICE_S)
     while meeting.outage_s:
         meeting.pause(notice, "the store", RETRY_S)
+
+    def require_job() -> None:
+        meeting.refresh()
+        if meeting.at(Stage.UPLOADED):
+            raise CkptfsError(ENDED)
+
     if invitation := patiently(meeting.invitation):
-        mount.join_late(meeting.node, *invitation)
+        mount.join_late(meeting.node, *invitation, require_job)
         meeting.mark(Stage.MOUNTED)
     if not invitation or meeting.at(Stage.DRAINING) or meeting.at(Stage.UPLOADED):
-        raise CkptfsError("the job has ended while this node was joining it; start it again")
+        raise CkptfsError(ENDED)
 
 
 class LateAdmission:

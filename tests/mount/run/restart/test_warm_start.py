@@ -220,7 +220,6 @@ def test_start_without_a_usable_etcd_is_cold(site, is_damaged):
 
 
 @long
-@pytest.mark.xfail(strict=True, raises=TimeoutError, reason="b waits for the etcd that a has left")
 def test_node_that_cannot_mount_does_not_cost_the_ram(site):
     kill(at_risk(site, "ab"))
     site.start("true", "--help", node="c").succeeds()
