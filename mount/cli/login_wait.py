@@ -15,6 +15,7 @@ from pathlib import Path
 from fs.checkpoints.judge import judge_file
 from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.errors import CkptfsError
+from fs.storage.base import HIDDEN
 from fs.storage.directory.attributes import is_plain
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_view import key_of
@@ -80,6 +81,8 @@ class PlainWait:
                 is_alive=watch.fresh_ns is not None and not watch.is_over
             )
             if not (left := _left(store, path, watch)):
+                if "CKPTFS_DIR" in os.environ:
+                    _sync(path)
                 return WaitAnswer()
             skipped = [change for change in left if change.state == "skipped"]
             is_early = time.monotonic() < self._began_s + MIN_WAIT_S
@@ -91,6 +94,17 @@ class PlainWait:
                 say_remark(f"ckptfs: waiting for {left[0].key}: {left[0].reason}")
                 has_told = True
             time.sleep(EXAMINE_S if left[0].state == "incomplete" else POLL_S)
+
+
+def _sync(path: str) -> None:
+    """Writes out the files of a job without a mount. On Lustre, a closed file may be only in this node's page cache."""
+    paths = [path]
+    for top, folders, names in os.walk(path):
+        folders[:] = [name for name in folders if name != HIDDEN]
+        paths += [os.path.join(top, name) for name in names]
+    for file in filter(os.path.isfile, paths):
+        with contextlib.suppress(FileNotFoundError, PermissionError), open(file, "rb", 0) as opened:
+            os.fsync(opened.fileno())
 
 
 def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:

@@ -20,7 +20,7 @@ from mount.config.spellings import directory_url, trimmed
 from mount.console.output import warn_of_repeats
 from mount.run.life import run_job
 from mount.run.mounting import covering
-from mount.run.node import places, processes
+from mount.run.node import opening, places, processes
 from mount.run.preparing import OWN_FDS, RunArguments
 from mount.run.scheduler import allocation
 from mount.run.scheduler.step import MAX_NODES, find_step, find_tasks
@@ -119,6 +119,7 @@ def run(
     if not (command := context.meta["command"]):
         raise click.UsageError("no command: write it after --")
     processes.leave_preloads()
+    context.call_on_close(opening.release)
     processes.block_signals(spared=processes.STOPPING)
     if size is not None:
         options = ("--size", size, *options)
@@ -180,7 +181,7 @@ def _load_settings(
     for option in options:
         if (name := option.partition("=")[0]) in NOT_FOR_JOBS:
             raise click.UsageError(f"{name} is an option of `ckptfs mount` only")
-    flags = mount.mount.make_context("mount", ["/", *options], context.parent).params
+    flags = mount.mount.make_context(context.info_name, ["/", *options], context.parent).params
     warn_of_repeats(mount.mount, options, context.parent)
     s3 = {name: flags[name] for name in mount.S3_FLAGS}
     given = {key: flags[key] for key in flags.keys() & loader.variables().keys()}

@@ -9,15 +9,16 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 from fs.safety_times import CLAIM_S
 from fs.storage.boards import board_in_store
-from mount.console.output import say_error, say_warnings
+from mount.console.output import say_error
 from mount.run.claiming.claim import had_cluster
-from mount.run.claiming.entry import JobEntry
+from mount.run.claiming.entry import JobEntry, bare_line
 from mount.run.claiming.presence import StartPresence
 from mount.run.claiming.turns import Action, Phase
 from mount.run.leaving import guard
@@ -26,8 +27,9 @@ from mount.run.leaving.other_commands import await_other_commands, tell_of_end
 from mount.run.leaving.restart_follows import RestartRule
 from mount.run.leftovers import leftovers
 from mount.run.meeting.venues import meet
+from mount.run.mounting import fallback
 from mount.run.mounting.job_mount import JobMount
-from mount.run.node import places, processes
+from mount.run.node import opening, places, processes
 from mount.run.node.namespace_view import JobView
 from mount.run.node.start_waits import watched_start
 from mount.run.output import summary
@@ -46,7 +48,7 @@ from mount.run.uploading import drain
 
 def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
     """Does a node's part in a job, and returns the exit status. *group*: its tasks, if it has several."""
-    step, view, run = prepare_process(arguments)
+    step, view, run, obstacle = prepare_process(arguments, has_tasks=group is not None)
     settings = arguments.loaded.settings
     kills, preloads = arguments.kill_on_bad_exit, arguments.preloads
     starting = contextlib.ExitStack()  # after an error it stays open, for the clean-up
@@ -56,6 +58,12 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
     mount = prepare_mount(arguments, step, view, run)
     directory = view.covered or mount.path
     options = EndOptions(directory, arguments.restart_follows, kills)
+    if obstacle and mount.claim is None:  # nodes that only read do not meet
+        fallback.require_valid_options(mount, arguments.loaded, obstacle)
+        say_error(bare_line(directory, obstacle))
+        opening.warn(["without a mount, --read-only does not keep the job from writing"])
+        starting.close()
+        return _run_bare(group, mount.command, view, directory, obstacle)
 
     with contextlib.ExitStack() as stack:
         presence, entry = StartPresence(directory), None
@@ -73,18 +81,21 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
             lambda: not mount.is_always_cluster and had_cluster(mount.store),
         )
 
-        # 2. Claim the directory, or join the step that has it, or run beside that without a mount.
+        # 2. Claim the directory, or join the step that has it, or run without a mount.
         if entry is not None:
             # only a mount uploads the files that an earlier start has left in RAM
-            why_bare = (
-                "" if run.has_data() else allocation.why_ranks_miss_mount(step, mount.command)
-            )
+            has_ram = os.access(run.path, os.X_OK) and run.has_data()
+            why_bare = "" if has_ram else allocation.why_ranks_miss_mount(step, mount.command)
             action, meeting = entry.take_turn(
-                meeting, why_bare=why_bare, takes_over=mount.takes_over
+                meeting, settings, obstacle=obstacle, why_bare=why_bare, takes_over=mount.takes_over
             )
-            if action is Action.BARE:
+            if action is Action.FALL_BACK:
+                fallback.agree(meeting, mount, arguments.loaded, directory, entry.survey)
+                presence.enter(Phase.BARE)
+            if action in (Action.BARE, Action.FALL_BACK):
                 starting.close()
-                return _run_bare(group, mount.command, view, directory)
+                obstacle = entry.survey.obstacle * meeting.is_first
+                return _run_bare(group, mount.command, view, directory, obstacle)
             # the first node of the last job has ended, and this one may still be freeing its memory
             patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0
             try:
@@ -97,11 +108,10 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
         team = form_team(meeting, mount)
         stack.callback(team.close)
         stack.enter_context(processes.guarded(guard.__name__, run.name, lock_fd))
-        team.start()
+        describe = partial(summary.start_line, run, settings, directory, preloads=preloads)
+        team.start(lambda: say_error(describe(len(meeting.nodes))))
         presence.enter(Phase.RUNNING)
-        if meeting.is_first:
-            nodes = len(meeting.nodes)
-            say_error(summary.start_line(run, settings, directory, nodes, preloads=preloads))
+        opening.release()
         relay = Relay(run, _kept_log(mount, step), is_first=meeting.is_first)
         starting.close()
 
@@ -145,7 +155,7 @@ def _reserve_name(
 ) -> int:
     """Takes the mount's name on this node, and frees the RAM of ended jobs. Returns the lock for the guard."""
     if step.idle_nodes:
-        say_warnings(["only this node of the job gets the mount; start `ckptfs run` with srun"])
+        opening.warn(["only this node of the job gets the mount; start `ckptfs run` with srun"])
     lock_fd = stack.enter_context(places.reserved(mount.run, patience_s))
     mount.require_free_name()
     stack.enter_context(leftovers.freed_beside(mount.run))
@@ -153,13 +163,16 @@ def _reserve_name(
 
 
 def _run_bare(
-    group: TaskGroup | None, command: Sequence[str], view: JobView, directory: Path
+    group: TaskGroup | None, command: Sequence[str], view: JobView, directory: Path, obstacle: str
 ) -> int:
+    """*obstacle*: is told again after the command, unless it is ""."""
+    opening.release()
     processes.stop_fork_server()
+    last_line = obstacle and bare_line(directory, obstacle, "this job ran")
     if group is not None:
-        return group.run_bare(directory)
+        return group.run_bare(directory, last_line)
     view.covered = None
-    return run_bare(command, str(directory), partial(view.prepare_command, directory))
+    return run_bare(command, str(directory), last_line, partial(view.prepare_command, directory))
 
 
 def _kept_log(mount: JobMount, step: JobStep) -> KeptLog:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,11 +12,11 @@ from fs.storage.boards import board_in_store
 from fs.storage.options import S3Options, open_store, preload_store
 from mount.config import loader
 from mount.config.settings import Settings
-from mount.console.output import say_warnings
 from mount.run.claiming.claim import JobClaim
 from mount.run.mounting import covering
 from mount.run.mounting.job_mount import JobMount
-from mount.run.node import places, processes
+from mount.run.mounting.obstacles import find_obstacle
+from mount.run.node import opening, places, processes
 from mount.run.node.job_mark import JobMark, inode_of
 from mount.run.node.namespace_view import JobView
 from mount.run.scheduler import allocation
@@ -45,33 +46,47 @@ class RunArguments(NamedTuple):
     preloads: bool
 
 
-def prepare_process(arguments: RunArguments) -> tuple[JobStep, JobView, RunDir]:
-    """Does all that must precede the first thread and the first connection. Raises CkptfsError, OSError."""
-    settings, step = arguments.loaded.settings, arguments.step
+def prepare_process(
+    arguments: RunArguments, *, has_tasks: bool
+) -> tuple[JobStep, JobView, RunDir, str]:
+    """Does all that must precede the first thread and the first connection. Raises CkptfsError, OSError.
+
+    The last result says why this node cannot mount over its store, or is "".
+    """
+    settings, step, obstacle = arguments.loaded.settings, arguments.step, ""
     if step.rank == 0:
-        say_warnings(_warnings(arguments.loaded))
+        opening.warn(_warnings(arguments.loaded))
     view = JobView(_covered_store(settings, arguments.mountpoint))
     if view.covered is not None:
         step = allocation.in_shared_directory(step, os.environ)
+        has_peers = step.most_nodes > 1 and not settings.read_only
+        name = places.job_name(settings, step)
+        obstacle = find_obstacle(view.covered, name, in_cluster=has_peers, has_tasks=has_tasks)
+        if has_peers:
+            importlib.import_module("mount.run.claiming.ports")  # the daemons need its imports too
     if step.rank == 0 and view.covered is not None:
-        say_warnings(covering.tilde_warnings(arguments.command, view.covered))
-        if not namespaces.may_mount():
-            say_warnings(covering.tool_warnings(arguments.command))
-    view.prepare_daemons()
+        opening.warn(covering.tilde_warnings(arguments.command, view.covered))
+        if not (obstacle or namespaces.may_mount()):
+            opening.warn(covering.tool_warnings(arguments.command))
+    # a mapped root meets the other nodes under its true number
+    is_mapped = namespaces.true_identity() != namespaces.own_identity()
+    if not obstacle or (is_mapped and namespaces.try_entering() is None):
+        view.prepare_daemons()
     processes.block_signals()
     processes.ignore_output_errors()
     preload_store(settings.durable)
     run = RunDir(places.job_name(settings, step))
     in_cluster = max(step.nodes, step.job_nodes) > 1
-    processes.start_fork_server(in_cluster=in_cluster, has_ram=os.path.exists(run.index))
-    return step, view, run
+    if not obstacle:
+        processes.start_fork_server(in_cluster=in_cluster, has_ram=os.path.exists(run.index))
+    return step, view, run, obstacle
 
 
 def prepare_mount(arguments: RunArguments, step: JobStep, view: JobView, run: RunDir) -> JobMount:
     """Chooses the mountpoint and opens the store. Mounts nothing yet. Raises CkptfsError, OSError."""
     settings = arguments.loaded.settings
     if step.rank == 0 and logind.deletes_at_logout(run.path, os.getuid()):
-        say_warnings([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
+        opening.warn([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
     if view.covered is not None:
         # a suspended job may have its mount there, which answers no lstat
         path = Path(os.path.realpath(run.hidden_mountpoint.parent), run.hidden_mountpoint.name)

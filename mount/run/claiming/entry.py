@@ -1,7 +1,6 @@
 """Lets a start enter a covered directory that other jobs and steps may use (mount.run.claiming.turns).
 
-    place.SESSION.NODE=PLACE=FREE    FREE is 1 if no start has the lock of that place
-    turn.SESSION.ACTION=RUNNING      the decision. RUNNING: the session to join
+    turn.SESSION.ACTION=RUNNING    the decision. RUNNING: the session to join. The text: why the step cannot mount
 
 Invariants:
 - The first node decides for all, before any takes a lock or touches its RAM.
@@ -17,7 +16,6 @@ import os
 import random
 import secrets
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,17 +27,18 @@ from fs.storage.base import HIDDEN
 from fs.storage.boards import ERRORS, DirectoryBoard, make_hidden
 from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, Silence, judge_life
 from fs.storage.process import Process
-from mount.console.output import say_error, say_warnings
-from mount.run.claiming.claim import JobClaim, place_of
+from mount.config.settings import Settings
+from mount.console.output import say_error, say_warnings, unicode_text
+from mount.run.claiming.claim import JobClaim
 from mount.run.claiming.presence import (
     StartPresence,
     read_starts,
     remove_forgotten,
     remove_start,
 )
+from mount.run.claiming.survey import Survey, survey_nodes
 from mount.run.claiming.turns import Action, JobStart, Phase, Turn, choose_turn, phase_for
-from mount.run.meeting.meeting import Meeting, Stage, pauses
-from mount.run.node import places
+from mount.run.meeting.meeting import Meeting, pauses
 from mount.run.node.processes import pause_start
 from mount.run.node.start_waits import NOTICE_S, Stopwatch, WaitNotice, is_outage
 from mount.run.scheduler.allocation import job_of, restarts_of
@@ -126,7 +125,10 @@ class OtherStarts:
 
 
 class JobEntry:
-    """One node's way into *directory*. Create it before the nodes meet."""
+    """One node's way into *directory*. Create it before the nodes meet.
+
+    `survey`: of all nodes, after `take_turn`. Only the first node has more of it than the obstacle.
+    """
 
     def __init__(
         self,
@@ -146,48 +148,51 @@ class JobEntry:
         self._presence = presence
         self._uploads: OwnerUploads | None = None
         self._catch_up_until_s = 0.0
+        self.survey = Survey()
 
     def take_turn(
-        self, meeting: Meeting, *, why_bare: str, takes_over: bool
+        self,
+        meeting: Meeting,
+        settings: Settings,
+        *,
+        obstacle: str,
+        why_bare: str,
+        takes_over: bool,
     ) -> tuple[Action, Meeting]:
         """Returns the action of all nodes, and the meeting of their cluster. Raises CkptfsError, OSError.
 
-        *why_bare*: why it would not mount even in a free directory, or "". After BARE, the meeting is closed.
+        *obstacle*: why this node cannot mount. *why_bare*: why the step wants no mount. Both may be "".
+        After BARE, the meeting is closed.
         """
-        if meeting.is_late:
+        if meeting.is_late and not obstacle:
             return Action.JOIN, meeting
         with contextlib.ExitStack() as leaving:
             leaving.callback(meeting.close, set())
-            offers = self._exchange_places(meeting)
+            if meeting.is_late:
+                raise _cannot_join(obstacle)
+            self.survey = survey = survey_nodes(meeting, self._run, settings, obstacle)
             if meeting.is_first:
                 session = meeting.session if meeting.step.job_nodes else ""
-                self._me = replace(self._me, places=frozenset(offers), session=session)
-                free = {place for place in offers if offers[place]}
+                self._me = replace(self._me, places=survey.places, session=session)
+                free = set(survey.free)
                 turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting, free, why_bare)
                 action, session = turn.action, turn.cause.session if turn.cause else ""
                 self._announce(turn, why_bare)
-                meeting.post("turn", f"{action.value}={session}")
+                if survey.obstacle and action is not Action.BARE:
+                    action = Action.FALL_BACK
+                meeting.post("turn", f"{action.value}={session}", unicode_text(survey.obstacle))
             whom = f"node {meeting.first}, which looks for other jobs in {self._directory}"
-            _await(meeting, whom, lambda: bool(meeting.posted("turn")))
-            word, _, session = min(meeting.posted("turn")).partition("=")
+            meeting.wait_until(whom, lambda: meeting.posted("turn"))
+            word, _, session = (words := min(meeting.posted("turn"))).partition("=")
             action = Action(word)
-            if action in (Action.MOUNT, Action.CONTEND):
+            if action is Action.FALL_BACK:
+                self.survey = survey._replace(obstacle=meeting.await_text("turn", words))
+            elif obstacle and action is not Action.BARE:  # the first node has release 0.6.0
+                raise _cannot_join(obstacle)
+            if action in (Action.MOUNT, Action.CONTEND, Action.FALL_BACK):
                 leaving.pop_all()
                 return action, meeting
             return action, meeting.joined(session) if action is Action.JOIN else meeting
-
-    def _exchange_places(self, meeting: Meeting) -> dict[str, bool]:
-        """Returns whether the place of each node is free. Only the first node learns those of the others."""
-        is_free, place = places.is_free(self._run), place_of(self._run)
-        meeting.post("place", f"{meeting.node}={place}={is_free:d}")
-        if meeting.is_first:
-            _await(
-                meeting,
-                "the other nodes",
-                lambda: len(meeting.posted("place")) >= len(meeting.nodes),
-            )
-        offers = (words.rsplit("=", 2) for words in meeting.posted("place"))
-        return {place: free == "1" for _, place, free in offers}
 
     def _decide(self, meeting: Meeting, free: set[str], why_bare: str) -> Turn:
         with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
@@ -208,6 +213,10 @@ class JobEntry:
             failing = Stopwatch()
             turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
             action, cause = turn
+            if action is Action.JOIN and cause is not None and self.survey.obstacle:
+                if cause.id in self._others.alive:
+                    raise _cannot_join(self.survey.obstacle)
+                action = Action.WAIT
             # train.py saves step_500, and submits its evaluation or its successor
             is_paused = cause is not None and cause.id in self._others.paused
             if self._awaits_uploads(cause) and action is Action.BARE and not is_paused:
@@ -265,22 +274,17 @@ class JobEntry:
                     "does so" if cause.phase is Phase.BARE else "has the mount, and shares no locks"
                 )
                 why_bare = f"{self._name(cause)} {does}; a directory of its own would give this job the speed"
-            say_error(f"running directly on {self._directory}, because {why_bare}")
+            say_error(bare_line(self._directory, self.survey.obstacle or why_bare))
             is_earlier = cause is not None and cause.id in self._others.earlier
             if is_earlier and self._uploads and not self._uploads.has_caught_up():
                 remedy = "to read one, run `ckptfs wait PATH` first"
                 say_warnings([f"the directory may lack the newest files of that job; {remedy}"])
 
 
-def _await(meeting: Meeting, whom: str, is_done: Callable[[], bool]) -> None:
-    """Raises CkptfsError."""
-    notice = WaitNotice(NOTICE_S / 2)
-    for pause_s in pauses():
-        left = meeting.at(Stage.LEFT)
-        if left:
-            meeting.refresh()  # a listing is no snapshot
-        if is_done():
-            return
-        if left:
-            raise CkptfsError(f"node {min(left)} could not start; see its message")
-        meeting.pause(notice, whom, pause_s)
+def bare_line(directory: Path, why: str, verb: str = "running") -> str:
+    """Returns the line of a job without a mount. *why*: cause and remedy."""
+    return f"{verb} directly on {directory}, without a mount or any protection by ckptfs, because {why}"
+
+
+def _cannot_join(obstacle: str) -> CkptfsError:
+    return CkptfsError(f"the job's other nodes use a mount, so these need one too, but {obstacle}")

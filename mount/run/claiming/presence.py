@@ -84,16 +84,20 @@ class StartPresence:
 
     def show(self, start: JobStart | None) -> None:
         """Replaces, touches or removes the note. In a full store, the claim alone keeps the starts apart."""
+        before = self._shown
         with contextlib.suppress(OSError):
-            if self._shown is not None and (start is None or _name(start) != _name(self._shown)):
-                remove_start(self._board, self._shown)
-                self._shown = None
             if start is not None:
                 text = msgspec.json.encode(start).decode()
                 if start != self._shown:
                     self._board.write(_name(start), text, is_public=True)
                     self._shown = start
                 self._touch(_name(start), text)
+        # only now, or another step of a job that falls back could see neither note, and mount
+        if before is not None and (start is None or _name(start) != _name(before)):
+            with contextlib.suppress(OSError):
+                remove_start(self._board, before)
+                if self._shown is before:
+                    self._shown = None
 
     def _touch(self, name: str, text: str = "") -> None:
         """Gives a note the time of this machine, because the clock of a file server may be wrong."""

@@ -58,6 +58,7 @@ class Action(enum.Enum):
     CONTEND = "contend"  # as without --over: it is refused unless the owner ends
     JOIN = "join"
     BARE = "bare"
+    FALL_BACK = "fall-back"  # it has the turn, but cannot mount (mount.run.mounting.fallback)
     WAIT = "wait"
     INSIST = "insist"  # it waits until another start has stopped asking
 
@@ -75,8 +76,8 @@ def choose_turn(
     """*others*: the starts that have not ended. *alive*: the IDs of those with a sign of life."""
     others = sorted(others, key=lambda other: other.id)
     owners = [other for other in others if other.phase is not Phase.BARE]
-    # The bare tasks of an array do not keep a further one from mounting.
-    bare = [other for other in others if other.phase is Phase.BARE and other.is_of_job(me)]
+    # The bare tasks of an array do not keep a further one from mounting. Starts without names may be of one job.
+    bare = [other for other in others if other.phase is Phase.BARE and other.job == me.job]
     running = [owner for owner in owners if owner.phase is Phase.RUNNING]
     if siblings := [owner for owner in running if owner.is_of_job(me)]:
         # for node in a b c; do srun -w $node ... & done

@@ -17,6 +17,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Collection, Iterator
+from functools import partial
 
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
@@ -32,6 +33,7 @@ from mount.run.leftovers.leftover_files import UNSAVED, LeftoverFiles, LeftVersi
 from mount.run.node import places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of, own_node
 from mount.run.node.places import ASIDE
+from mount.run.node.start_waits import patiently
 from mount.run.restart.surviving import retire_state
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import OWNERS_FILE
@@ -88,6 +90,23 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
     except ERRORS as error:
         text = f"an earlier start has left files that cannot be checked ({error}){because}"
     return f"{text}{_how_to_free(aside)}"
+
+
+def describe_newer_saves(run: RunDir) -> str:
+    """Describes the saves that only a warm start would find, with remedies; "" for none. Raises one of ERRORS."""
+    unmounting.unmount(run)
+    with _opened(run) as index:
+        store = _store_of(run, index)
+        if store and patiently(partial(last_owner, store)) not in _owners(run, index):
+            return ""
+        if not (left := LeftoverFiles(run.arena, index, store).newer_saves()):
+            return ""
+        nodes = sorted(ClusterState(index).members()) if belongs_to_cluster(index) else []
+    command = JobMark.read(run).upload_command(nodes if len(nodes) > 1 else [own_node()])
+    return (
+        f"the last start has left in RAM {_describe(left)}; {_how_to_free(run).strip()}; to upload them, on nodes "
+        f"that can mount: {command}"
+    )
 
 
 def _free_other(run: RunDir) -> str:

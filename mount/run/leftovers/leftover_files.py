@@ -35,6 +35,7 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.checksums import hash_file
+from fs.storage.directory.attributes import is_plain
 from fs.storage.manifests import ListedFile, Manifest, read_record
 from fs.storage.object_metadata import parse_metadata
 from fs.types import InodeNumber
@@ -103,6 +104,32 @@ class LeftoverFiles:
             elif contents.size > SMALL_BYTES:
                 self._free(contents)
         return left
+
+    def newer_saves(self) -> list[LeftVersion]:
+        """Returns the closed files that the store lacks, except outputs and outdated saves. Changes nothing."""
+        everything, policy = self._contents(), Policy([])
+        left = [
+            one
+            for one in everything
+            if one.version is not None and not self._is_output(one)
+            if not (self._is_stored(one) or self._is_superseded(one, policy))
+        ]
+        if not left:
+            return []
+        # A job without a mount has saved step_9/w.pt since, and has written no manifest.
+        roles = {role_in_job(key) for one in everything for key in one.keys}
+        last_ns = max(one.mtime_ns for one in everything)
+        is_outdated = any(
+            listed.modified_ns > last_ns
+            and may_hold_weights(listed.key, size)
+            and not is_log(listed.key)
+            and role_in_job(listed.key) in roles
+            and (info := self._head(listed.key))
+            and is_plain(info.etag)
+            for size, objects in self._listed_by_size.items()
+            for listed in objects
+        )
+        return [] if is_outdated else left
 
     def keep_only_unsaved(self, policy: Policy | None) -> list[LeftVersion]:
         """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards.

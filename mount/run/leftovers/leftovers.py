@@ -14,9 +14,10 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 
 from mount.lifecycle import MountBusy
-from mount.run.node import places, unmounting
+from mount.run.node import opening, places, unmounting
 from mount.run.node.places import ASIDE
 from mount.run.node.processes import POLL_S, pause_start
 from mount.system import isolated
@@ -34,7 +35,20 @@ def retire(run: RunDir, reason: str = "") -> None:
     from mount.run.leftovers.freeing import free_aside, set_aside, warn  # slow to import
 
     # First the new name: no later start may use what is left after an interruption.
-    warn(free_aside(set_aside(run), reason))
+    opening.hold(partial(warn, free_aside(set_aside(run), reason)))
+
+
+def free_now(own: RunDir) -> None:
+    """Frees the leftovers of other jobs than *own*, for at most WAIT_S. Starts no thread."""
+    children, deadline_s = (
+        _start_freeing(_ended_jobs(own), subprocess.DEVNULL),
+        time.monotonic() + WAIT_S,
+    )
+    try:
+        while time.monotonic() < deadline_s and any(child.poll() is None for child in children):
+            time.sleep(POLL_S)
+    finally:
+        _stop(children)
 
 
 @contextlib.contextmanager

@@ -27,7 +27,7 @@ import secrets
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from fs.errors import CkptfsError
 from fs.safety_times import VANISHED_S
@@ -149,6 +149,29 @@ class Meeting:
         notice.update(f"the store ({self._error})" if self.outage_s else whom)
         pause_start(seconds)
         self.refresh()
+
+    def wait_until(self, whom: str, is_done: Callable[[], object]) -> None:
+        """Waits for notes before the mount. Raises CkptfsError, also if a node leaves first."""
+        notice = WaitNotice(NOTICE_S / 2)
+        for pause_s in pauses():
+            if left := self.at(Stage.LEFT):
+                self.refresh()  # a listing is no snapshot
+            if is_done():
+                return
+            if left and not self.outage_s:
+                raise CkptfsError(f"node {min(left)} could not start; see its message")
+            self.pause(notice, whom, pause_s)
+
+    def await_text(self, topic: str, words: str) -> str:
+        """Returns the text of a posted note that has one. Raises CkptfsError."""
+        text = ""
+
+        def read() -> str:
+            nonlocal text
+            return (text := self.read(topic, words))
+
+        self.wait_until("the store", read)
+        return text
 
     def mark(self, stage: Stage) -> None:
         """Tells the other nodes about this node's progress. After an error, `refresh` tries again."""

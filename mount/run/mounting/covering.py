@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from mount.console.output import say_error
+from mount.run.node import opening
 
 SCRIPT_BYTES = 64 << 10
 # what fails, and a remedy, by the pattern of a call
@@ -27,7 +27,7 @@ def require_directory(path: str, *, may_create: bool) -> None:
     if may_create and not os.path.lexists(path):
         try:
             os.mkdir(path)
-            say_error(f"created {os.path.abspath(path)}")
+            opening.remark(f"created {os.path.abspath(path)}")
         except FileNotFoundError:
             cause = ", and its parent is missing"
         except OSError as error:  # another node may have been first

@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING
 from fs.errors import CkptfsError
 from fs.storage.base import StoreError
 from fs.storage.owner import last_owner
-from mount.console.output import count_text, say_error
+from mount.console.output import count_text
 from mount.protocol.calls import ask_worker
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import CheckpointsRequest
 from mount.run.claiming.claim import Predecessor, place_of
 from mount.run.meeting.meeting import pauses
 from mount.run.mounting.job_mount import JobMount, Look, MountFailed
-from mount.run.node import unmounting
+from mount.run.node import opening, unmounting
 from mount.run.node.processes import JobError, pause_start
 from mount.run.node.start_waits import NOTICE_S, WaitNotice, patiently
 from mount.run.restart.offers import Ram, RamOffer, StartPlan
@@ -115,7 +115,7 @@ class NodeStart:
             self._say_warm(len(plan.survivors))
 
     def _say_warm(self, nodes: int) -> None:
-        say_error(
+        opening.remark(
             f"warm start: continuing with the files of the last start in the RAM of {count_text(nodes, 'node')}"
         )
 
@@ -196,7 +196,7 @@ class NodeStart:
         if self.offer.ram is Ram.LONE:
             reason = self._upload_lone()
         if reason := reason or NO_RAM * self._last.is_unfinished:
-            say_error(f"cold start: {reason}, so the files come from the store")
+            opening.remark(f"cold start: {reason}, so the files come from the store")
         self._give_up_ram(offers)
 
     def _give_up_ram(self, offers: list[RamOffer], reason: str = "") -> None:

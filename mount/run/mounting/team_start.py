@@ -77,8 +77,8 @@ class TeamStart:
         self._notice = WaitNotice(SLOW_MOUNT_S)
         self._deaths_s = time.monotonic() + DEATHS_S
 
-    def run(self) -> None:
-        """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
+    def run(self, greet: Callable[[], None]) -> None:
+        """Returns when all nodes have mounted. The founder calls *greet* first. Raises CkptfsError, OSError."""
         meeting, mount = self._meeting, self._mount
         start = NodeStart(mount, meeting.node, meeting.session)
         meeting.post("offer", start.offer.words())
@@ -100,6 +100,7 @@ class TeamStart:
         if is_founder:  # it is the last, so no command runs without the record of the nodes
             self._await(lambda: meeting.nodes - {meeting.node} - meeting.at(Stage.MOUNTED))
             start.announce(plan, offers)
+            greet()
             for topic in ("invitation", "offer", "back"):
                 meeting.remove(topic)
         meeting.mark(Stage.MOUNTED)

@@ -32,11 +32,20 @@ def start_line(
     report = report_of(run)
     size = size_text(report.get("arena", {}).get("size_bytes")) or "an unknown amount"
     line = f"serving {directory} on {count_text(nodes, 'node')}, with up to {size} of memory"
-    lane = "direct" if preloads and has_lane(run.arena) else report.get("lane", "unknown")
+    lane = report.get("lane", "unknown")
+    if lane != "passthrough" and preloads and has_lane(run.arena):
+        lane = "direct"
     line += f"{' each' * (nodes > 1)}, in the {lane} lane"
     if settings.durable and str(directory) != settings.store_directory:
         line += f"; the store is {settings.durable}"
-    return line + "; read-only" * settings.read_only
+    if settings.read_only:
+        return f"{line}; read-only"
+    replicas = min(settings.replicas, nodes - 1)
+    copies = count_text(replicas, "replica") if replicas else "no replica"
+    upload = "uploaded in the background" if settings.durable else "not uploaded"
+    return f"{line}; saves get {copies} and are {upload}" + ", unless a rule differs" * bool(
+        settings.rules
+    )
 
 
 def is_unwritten(run: RunDir) -> bool:

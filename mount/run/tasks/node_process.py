@@ -25,7 +25,7 @@ import click
 
 from mount.cli import main
 from mount.run.meeting.meeting import GATHER_S
-from mount.run.node import processes
+from mount.run.node import opening, processes
 from mount.run.node.start_waits import WaitNotice
 from mount.run.tasks import task_link
 from mount.run.tasks.task_link import Arrived, Bare, Ended, Exit, Message, Signalled, Terminate
@@ -180,15 +180,16 @@ class TaskGroup:
                 self._remove(task)
                 task_link.send(task.link, order)
 
-    def run_bare(self, directory: Path) -> int:
+    def run_bare(self, directory: Path, last_line: str) -> int:
         """Lets all tasks run their commands without a mount, also those that come late. Returns 0 at their end."""
         self._needs_tasks = False
         self.listen()
         while self._is_open or any(list(self._links.values())):
             self.await_news(CORES_S)
             with self._lock:
-                for task in self.tasks:
-                    self.dismiss(task, Bare(bytes(directory)))
+                for task in sorted(self.tasks, key=lambda task: task.arrived.rank):
+                    self.dismiss(task, Bare(bytes(directory), os.fsencode(last_line)))
+                    last_line = ""
                 self._is_open = self._is_open and self.awaits_tasks(GATHER_S)
         return 0
 
@@ -226,6 +227,7 @@ def fork_node_process(
             group = TaskGroup(listener, count)
             group.take_cores()
             status = main.run(click.Command("run", callback=partial(serve, group)), [])
+            opening.release()
             processes.stop_fork_server()
             group.finish(status, path)
     finally:

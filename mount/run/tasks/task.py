@@ -21,9 +21,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from fs.errors import CkptfsError
 from fs.fuse import tether
 from mount.console.output import say_error
-from mount.run.node import places, processes
+from mount.run.node import opening, places, processes
 from mount.run.node.namespace_view import JobView
 from mount.run.scheduler.step import NodeTasks
 from mount.run.tasks import task_link
@@ -57,7 +58,7 @@ def run_task(
     processes.block_signals()
     processes.ignore_output_errors()
     key = hashlib.sha256(ascii((tasks.launch, _pmi_server(), mount_key)).encode()).hexdigest()
-    path = places.tasks_directory() / f"{key[:16]}{task_link.SUFFIX}"
+    path = _meeting_place() / f"{key[:16]}{task_link.SUFFIX}"
     arrived = Arrived(tasks.rank, sorted(os.sched_getaffinity(0)), namespaces.user_namespace())
     while True:
         link, listener = task_link.connect(path)
@@ -72,17 +73,26 @@ def run_task(
                 task_link.send(link, Signalled(processes.was_told_to_stop()))
                 return _await_exit(link, error.exit_status)
             order, fds = task_link.receive(link)
+            opening.release()
             if isinstance(order, Start):
                 named = dict(zip(order.fds, fds, strict=True))
                 status = _run_command(link, command, order, named, preloads=preloads)
                 return _await_exit(link, status)
             if isinstance(order, Bare):
-                return run_bare(command, os.fsdecode(order.directory))
+                return run_bare(command, os.fsdecode(order.directory), os.fsdecode(order.last_line))
             if isinstance(order, Exit):
                 return order.status
             if listener is not None:
                 raise _lost()
             # that process was ending, after the previous `ckptfs run` of these tasks
+
+
+def _meeting_place() -> Path:
+    """Tasks without a usable runtime directory still meet, and may then run without a mount."""
+    try:
+        return places.tasks_directory()
+    except (CkptfsError, OSError):
+        return places.default_mountpoint("")
 
 
 def _pmi_server() -> int:
@@ -98,13 +108,18 @@ def _pmi_server() -> int:
 
 
 def run_bare(
-    arguments: Sequence[str], directory: str, prepare: Callable[[], None] = lambda: None
+    arguments: Sequence[str],
+    directory: str,
+    last_line: str,
+    prepare: Callable[[], None] = lambda: None,
 ) -> int:
     """Runs a command without a mount, and returns its exit status. Raises JobError."""
     command = processes.UserCommand(arguments, {processes.VARIABLE: directory}, prepare)
     replaced = ReplacedFiles(directory)
     while (status := command.wait(POLL_S)) is None:
         pass
+    if last_line:
+        say_error(last_line)
     return replaced.finish(status)
 
 

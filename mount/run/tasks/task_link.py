@@ -53,9 +53,10 @@ class Start(msgspec.Struct, tag=True):
 
 
 class Bare(msgspec.Struct, tag=True):
-    """To a task: run the command on the directory itself, without a mount."""
+    """To a task: run the command on the directory itself, without a mount. Then print *last_line*, if any."""
 
     directory: bytes
+    last_line: bytes = b""
 
 
 class Terminate(msgspec.Struct, tag=True):

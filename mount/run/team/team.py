@@ -56,15 +56,15 @@ class Team:
         self._is_signalled = False
         self._failed_before: set[str] = set()
 
-    def start(self) -> None:
-        """Returns when all nodes have mounted. Raises CkptfsError, OSError."""
+    def start(self, greet: Callable[[], None]) -> None:
+        """Returns when all nodes have mounted, and one has called *greet*. Raises CkptfsError, OSError."""
         meeting, mount = self.meeting, self._mount
         try:
             if meeting.is_late:
                 join_running(meeting, mount)
                 self._failed_before = meeting.at(Stage.FAILED)
             else:
-                TeamStart(meeting, mount).run()
+                TeamStart(meeting, mount).run(greet)
         except (CkptfsError, OSError):
             self.fail()
             with contextlib.suppress(CkptfsError, OSError):

@@ -26,13 +26,14 @@ class TeamOfOne(Team):
     may_outlive_command = False
     late_task_s = 0.0
 
-    def start(self) -> None:
+    def start(self, greet: Callable[[], None]) -> None:
         try:
             start_alone(self._mount)
         except (CkptfsError, OSError):
             with contextlib.suppress(CkptfsError, OSError):
                 self._mount.close(erase=False)
             raise
+        greet()
 
     def watch(self) -> None:
         """It has no peer, quorum or latecomer."""

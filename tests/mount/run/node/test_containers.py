@@ -160,11 +160,15 @@ def test_job_needs_no_room_for_the_lines_of_ckptfs(account):
 
 def test_site_without_namespaces_is_explained(account):
     forbid = f"echo 1 > /proc/sys/user/max_user_namespaces; exec unshare --map-user={UID} --map-group={UID}"
-    for command in ("ckptfs doctor", f"{RUN} --over . -- true"):
-        output = account.run(f"{MAPPED_ROOT} $JOB", f"{forbid} {command}", status=1)
+    for command, status in (
+        ("ckptfs doctor", 1),
+        (f"{RUN} -- true", 1),
+        (f"{RUN} --over . -- true", 0),
+    ):
+        assert os.listdir(account.store) == []
+        output = account.run(f"{MAPPED_ROOT} $JOB", f"{forbid} {command}", status=status)
         assert "ask the administrator to raise the sysctls user.max_user_namespaces" in output
-    assert output.count("\n") == 1
-    assert os.listdir(account.store) == []
+    assert output.count("\n") == 2 and "--durable" not in output
 
 
 @pytest.mark.long

@@ -43,7 +43,7 @@ def test_healthy_job_gets_a_start_and_an_end(site, home, newest):
     assert task.succeeds() == ""
     first, second, *_ = task.whole_output.splitlines()
     assert first.startswith(f"ckptfs: serving {site.store} on 1 node, with up to 256.0 MiB")
-    assert first.endswith("in the direct lane")
+    assert "in the direct lane; saves get no replica and are uploaded" in first
     assert second == f"ckptfs: newest stored checkpoint: {site.store}/{newest}"
     assert not kept_logs(site)
 

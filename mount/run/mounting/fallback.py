@@ -1,0 +1,98 @@
+"""Takes the place of the mount if a step cannot mount over its directory: prepares all nodes to run without one.
+
+    consent.SESSION.NODE    a node has no reason to refuse the job
+    bare.SESSION.NODE       from the first node: the commands may start
+
+Invariants:
+- No command starts unless all nodes consent. A node that refuses leaves the meeting, which ends the others.
+- The step has its turn meanwhile (mount.run.claiming.entry), so no other start mounts.
+- No RAM is given up. To a later start, this job is a program that has changed the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+
+from fs.errors import CkptfsError
+from fs.safety_times import CLAIM_S
+from fs.storage.boards import DirectoryBoard
+from mount import lifecycle
+from mount.config.loader import LoadedSettings
+from mount.console.output import say_error
+from mount.protocol.job_notes import PULSE
+from mount.run.claiming.entry import bare_line
+from mount.run.claiming.survey import OTHERS, Survey
+from mount.run.meeting.meeting import Meeting
+from mount.run.mounting.job_mount import JobMount
+from mount.run.node import opening, places
+from mount.run.node.start_waits import patiently
+
+
+def agree(
+    meeting: Meeting, mount: JobMount, loaded: LoadedSettings, directory: Path, survey: Survey
+) -> None:
+    """Returns when the commands may start. Closes the meeting. Raises CkptfsError, OSError."""
+    try:
+        require_valid_options(mount, loaded, survey.obstacle)
+        _require_no_newer_save(mount, survey.obstacle)
+        meeting.post("consent", meeting.node)
+        if meeting.is_first:
+            meeting.wait_until(OTHERS, lambda: meeting.nodes <= meeting.posted("consent"))
+            _follow_last_owner(mount, directory, survey.places)
+            say_error(bare_line(directory, survey.obstacle))
+            meeting.post("bare", meeting.node)
+        whom = f"node {meeting.first}, which waits for the last owner of the store"
+        meeting.wait_until(whom, lambda: meeting.posted("bare"))
+    finally:
+        meeting.close(set())
+
+
+def require_valid_options(mount: JobMount, loaded: LoadedSettings, obstacle: str) -> None:
+    """Raises CkptfsError for options that a mount would refuse, or that demand one."""
+    if loaded.settings.require_passthrough:
+        raise CkptfsError(f"--require-passthrough needs a mount, but {obstacle}")
+    loaded.check_consistent()
+    lifecycle.dry_run(str(mount.path), loaded)
+    if loaded.settings.listen:
+        from mount.daemon.bootstrap import own_address  # slow to import
+
+        own_address.choose(own_address.chosen_host(loaded.settings), 0, [])
+
+
+def _require_no_newer_save(mount: JobMount, obstacle: str) -> None:
+    """Raises CkptfsError if the job would resume from an older save than the RAM of this node has."""
+    if os.path.exists(mount.run.index):
+        from mount.run.leftovers.freeing import describe_newer_saves  # slow to import
+
+        with places.reserved(mount.run, CLAIM_S):
+            mount.require_free_name()
+            if mount.earlier_settings() and (saves := describe_newer_saves(mount.run)):
+                raise CkptfsError(
+                    f"cannot mount, because {obstacle}. Not running without a mount, because {saves}"
+                )
+
+
+def _follow_last_owner(mount: JobMount, directory: Path, own_places: Collection[str]) -> None:
+    """Waits until no mount uploads to a directory, and completes the last upload. Raises CkptfsError, OSError."""
+    assert mount.claim is not None
+    if (
+        mount.takes_over
+        or not patiently(partial(mount.claim.await_predecessor, own_places, "", {})).id
+    ):
+        return
+    from mount.login.claim import claimed  # slow to import
+    from mount.login.store import PlainStore
+
+    store = PlainStore(directory)
+    if store.job.may_lack_saves("."):
+        opening.warn([f"{store.job.describe()}; this job has only the files in the directory"])
+    # Otherwise `ckptfs wait` and `ckptfs latest` would still expect files from that job.
+    with contextlib.suppress(PermissionError):
+        DirectoryBoard(store.path).remove(PULSE)
+    if store.intents and all(store.intents):  # it was killed between the renames of one save
+        with claimed(store, store.job._replace(looked_ns=0)):
+            pass
