@@ -23,6 +23,10 @@ _TOOLS = {
 
 def require_directory(path: str, *, may_create: bool) -> None:
     """Creates a missing directory, but not its parents: their filesystem may be unmounted. Raises click.UsageError."""
+    if "\r" in path:
+        raise click.UsageError(
+            f"--over {path!r}: has a carriage return; save the script with Unix line endings"
+        )
     cause = ""
     if may_create and not os.path.lexists(path):
         try:

@@ -144,13 +144,13 @@ def test_unwritable_directory_is_refused_unless_read_only(account):
     assert account.run(f"{RUN} --over ../other --read-only -- cat ../other/w.pt") == "theirs\n"
 
 
-@pytest.mark.parametrize("end", ["\r", pytest.param(" ", marks=pytest.mark.long)])
-def test_name_of_the_directory_keeps_its_last_character(account, end):
+def test_name_of_the_directory_keeps_its_last_character(account):
+    assert "carriage return" in account.run(f"{RUN} --over 'run\r' -- true", status=2)
     job = 'cd "$CKPTFS_DIR"; stat -fc %T .; echo new > w.pt; ckptfs wait .'
-    line = f"mkdir run 'run{end}'; echo old > run/w.pt; {RUN} --over 'run{end}' -- $JOB"
+    line = f"mkdir run 'run '; echo old > run/w.pt; {RUN} --over 'run ' -- $JOB"
     assert account.run(line, job).startswith("fuse")
-    texts = [(account.store / name / "w.pt").read_text() for name in ("run", f"run{end}")]
-    assert texts == ["old\n", "new\n"]
+    texts = {path.name: (path / "w.pt").read_text() for path in account.store.iterdir()}
+    assert texts == {"run": "old\n", "run ": "new\n"}
 
 
 def test_job_needs_no_room_for_the_lines_of_ckptfs(account):
