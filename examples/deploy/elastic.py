@@ -10,6 +10,7 @@ import argparse
 import os
 import re
 import shutil
+import time
 from pathlib import Path
 
 import torch
@@ -30,6 +31,7 @@ def main() -> None:
     parser.add_argument("run", type=Path)
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--every", type=int, default=5)
+    parser.add_argument("--pause-s", type=float, default=0.0, help="seconds to sleep in each step")
     parser.add_argument(
         "--die-at", type=int, default=0, help="to test a restart: kill rank 0 at this step, once"
     )
@@ -55,11 +57,13 @@ def main() -> None:
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
+        time.sleep(options.pause_s)
         step += 1
         if step % options.every == 0:
             state = {"model": model.state_dict(), "step": torch.tensor(step)}
             dcp.save(state, checkpoint_id=options.run / f"step_{step}")
             if rank == 0:
+                print(f"saved step_{step}", flush=True)
                 old = sorted(options.run.glob("step_*"), key=lambda path: path.stat().st_mtime)
                 for path in old[:-KEEP]:
                     shutil.rmtree(path)

@@ -62,7 +62,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | printf `%.0f` }} names were given to different files during an etcd outage"
-          action: "the newer file kept the name, and the log names each conflict; a file that conflicts with a directory is now NAME~NODE (SEMANTICS.md, In a cluster)"
+          action: "the newer file kept the name, and the log names each conflict; a file that conflicts with a directory is now NAME~NODE (docs/troubleshooting.md)"
       - alert: CkptfsWrongAnswers
         expr: increase(ckptfs_wrong_answers_total[1h]) > 0
         labels: {severity: warning}
@@ -84,7 +84,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Prometheus scrapes no ckptfs mount, so no other ckptfs alert can fire"
-          action: "name the scrape job ckptfs (docs/monitoring.md); remove these alerts if you no longer use ckptfs"
+          action: "name the scrape job ckptfs (docs/operations.md); remove these alerts if you no longer use ckptfs"
       - alert: CkptfsEtcdUnreachable
         expr: ckptfs_etcd_up == 0
         for: 2m

@@ -1,4 +1,4 @@
-# For the Prometheus operator; docs/monitoring.md explains how to load it.
+# For the Prometheus operator; docs/operations.md explains how to load it.
 # Generated from alerts.yaml by make_kubernetes.py: do not edit.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -97,7 +97,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "{{ $value | printf `%.0f` }} names were given to different files during an etcd outage"
-            action: "the newer file kept the name, and the log names each conflict; a file that conflicts with a directory is now NAME~NODE (SEMANTICS.md, In a cluster)"
+            action: "the newer file kept the name, and the log names each conflict; a file that conflicts with a directory is now NAME~NODE (docs/troubleshooting.md)"
         - alert: CkptfsWrongAnswers
           expr: increase(ckptfs_wrong_answers_total[1h]) > 0
           labels: {severity: warning}
@@ -119,7 +119,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "Prometheus scrapes no ckptfs mount, so no other ckptfs alert can fire"
-            action: "name the scrape job ckptfs (docs/monitoring.md); remove these alerts if you no longer use ckptfs"
+            action: "name the scrape job ckptfs (docs/operations.md); remove these alerts if you no longer use ckptfs"
         - alert: CkptfsEtcdUnreachable
           expr: ckptfs_etcd_up == 0
           for: 2m

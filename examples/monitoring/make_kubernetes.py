@@ -10,7 +10,7 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 HEAD = """\
-# For the Prometheus operator; docs/monitoring.md explains how to load it.
+# For the Prometheus operator; docs/operations.md explains how to load it.
 # Generated from alerts.yaml by make_kubernetes.py: do not edit.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

@@ -1,6 +1,6 @@
 """Decides whether the last save of a job that has ended is undone. Pure.
 
-There are three kinds of evidence, and the stronger one wins: certain, declared, guessed (docs/recovery.md).
+There are three kinds of evidence, and the stronger one wins: certain, declared, guessed (docs/internals/recovery.md).
 
 Invariants:
 - Every decision, also "no", has a reason. The log, `ckptfs status` and `ckptfs whatif` print it.

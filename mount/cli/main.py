@@ -89,7 +89,18 @@ class Commands(CommandGroup):
 def cli() -> None:
     """A filesystem in RAM for training checkpoints.
 
-    Start with `ckptfs mount /ckpt`. `ckptfs COMMAND --help` has an example.
+    A save returns as soon as it is in RAM. ckptfs then copies it to another node, and uploads it to the store: an S3
+    bucket, or a shared directory. There are two ways to use it.
+
+    \b
+    Mount /ckpt on every node. The first one prints how the others join:
+      ckptfs mount /ckpt --new-cluster --durable s3://my-bucket/team
+
+    \b
+    Or, without root, cover the output directory of one job:
+      srun ckptfs run --over DIR -- python train.py DIR
+
+    `ckptfs COMMAND --help` has an example of each command.
 
     Exit status: 0 success, 1 failed, 2 wrong usage or configuration, 3 no such mount, 4 busy, 5 timed out, 6 some files
     are not durable, 7 cannot tell, 130 interrupted.

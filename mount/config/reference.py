@@ -74,7 +74,7 @@ _RULES_HEAD = """
 ## Tables `[[rules]]`
 
 For each file, the first rule whose `path` matches applies. `ckptfs policy PATH` names it. See
-[an example](durable.md#rules).
+[an example](reference.md#rules).
 """
 
 _CLUSTER_RULES = """

@@ -131,7 +131,7 @@ JOIN_ADVICE = (
 _JOIN_FORM = "write HOST[:PORT], as `ckptfs mount --new-cluster` or `ckptfs token` has printed it"
 METRICS_PORT = 9469
 METRICS_FORM = "write HOST:PORT, such as 127.0.0.1:9469, or leave it empty to disable metrics"
-_IN_JOBS = ". [A job waits longer](jobs.md#a-job-waits), unless you set it"
+_IN_JOBS = ". [A job waits longer](reference.md#timeouts), unless you set it"
 
 # The meaning of each key, for docs/configuration.md and error messages.
 DESCRIPTIONS = {
@@ -155,7 +155,7 @@ DESCRIPTIONS = {
             "first, the user who mounts)"
         ),
         "read_only": (
-            "mount [read-only](durable.md#read-only-mounts), for evaluation and inference; without `cluster`, "
+            "mount [read-only](operations.md#other-ways-to-mount), for evaluation and inference; without `cluster`, "
             "nothing is written to the store"
         ),
         "noexec": "do not allow programs on the mount to be executed",
@@ -209,7 +209,7 @@ DESCRIPTIONS = {
         ),
         "compact_etcd": (
             "whether this node may compact the history of etcd, which affects all its users; see "
-            "[cluster.md](cluster.md#a-shared-etcd)"
+            "[a shared etcd](internals/cluster.md#a-shared-etcd)"
         ),
         "peer_mib_s": "bandwidth limit for copies to other nodes, in MiB/s; 0 (unlimited) to 1000000",
         "preemption_command": (

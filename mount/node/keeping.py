@@ -180,7 +180,7 @@ class Keeping:
             await trio.sleep(PROGRESS_S)
             log.info(
                 "the mount waits for the recovery of checkpoints, so that jobs find complete ones; "
-                "if a node is frozen, this takes up to three times lease_s (docs/recovery.md)"
+                "if a node is frozen, this takes up to three times lease_s (docs/how-it-works.md)"
             )
             while True:
                 on_progress()

@@ -1,4 +1,4 @@
-"""Encrypts the records that two nodes exchange after their TLS handshake (docs/security.md). No I/O.
+"""Encrypts the records that two nodes exchange after their TLS handshake (docs/internals/formats.md). No I/O.
 
 TLS has records of 16 KiB, and Python copies each several times under the GIL. These records are larger, and are
 encrypted without the GIL.

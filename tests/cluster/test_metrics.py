@@ -41,7 +41,7 @@ def test_alerts_and_dashboard_use_documented_metrics(nodes: NodeMaker, store: Pa
     for panel in dashboard["panels"]:
         for target in panel.get("targets", []):
             assert names_in(target["expr"]) <= exported, panel["title"]
-    page = (REPO_ROOT / "docs/monitoring.md").read_text()
+    page = (REPO_ROOT / "docs/reference.md").read_text()
     table = scrapes[0].table()
     assert {word for word in page.split("`") if word.startswith("ckptfs_")} == set(table)
     assert all(kind and text for kind, text in table.values())

@@ -130,7 +130,7 @@ def test_dashboard_queries_are_valid(tmp_path: Path) -> None:
 
 def test_documented_prometheus_configurations_are_valid(tmp_path: Path) -> None:
     shutil.copy(MONITORING / "alerts.yaml", tmp_path)
-    text = (REPO_ROOT / "docs/monitoring.md").read_text()
+    text = "".join(page.read_text() for page in REPO_ROOT.glob("docs/**/*.md"))
     found = re.findall(r"^```yaml\n(# prometheus.yml\n.*?)^```", text, re.MULTILINE | re.DOTALL)
     assert len(found) == 2
     for text in found:

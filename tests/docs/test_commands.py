@@ -24,7 +24,7 @@ from tests.support.harness import REPO_ROOT, Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.waiting import PROGRAM_S, wait_until
 
-PAGES = [REPO_ROOT / "README.md", *sorted((REPO_ROOT / "docs").glob("*.md"))]
+PAGES = [REPO_ROOT / "README.md", *sorted((REPO_ROOT / "docs").rglob("*.md"))]
 _INLINE = re.compile(r"`(ckptfs [a-z][^`]*)`")
 
 
@@ -42,6 +42,8 @@ def invocations(text: str) -> Iterator[list[str]]:
             words = list(lexer)
         except ValueError:
             continue
+        if words[:1] == ["srun"] and "ckptfs" in words:
+            words = words[words.index("ckptfs") :]
         if words[:1] == ["ckptfs"] and not "".join(words[1:2]).startswith(
             "/"
         ):  # otherwise a line of fstab
@@ -87,7 +89,7 @@ def anchors_of(page: Path) -> set[str]:
 
 
 def test_link_targets_exist() -> None:
-    for page in [*PAGES, REPO_ROOT / "SEMANTICS.md"]:
+    for page in PAGES:
         for target, anchor in re.findall(
             r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)", page.read_text()
         ):
@@ -97,25 +99,37 @@ def test_link_targets_exist() -> None:
             assert known, f"{name_of(page)} links to {target}#{anchor}, which does not exist"
 
 
-def test_pages_that_the_source_names_exist() -> None:
+def test_pages_that_messages_alerts_and_the_chart_name_exist() -> None:
+    suffixes = (".py", ".sh", ".c", ".yaml", ".tpl", ".toml", ".service", ".txt", "")
     named = {
-        (path, page, anchor)
+        (name_of(path), page, anchor)
         for folder in ("fs", "replicator", "mount", "examples", "tests")
         for path in (REPO_ROOT / folder).rglob("*")
-        if path.is_file() and path.suffix in (".py", ".sh", ".yaml", ".toml", ".service", "")
+        if path.is_file() and path.suffix in suffixes
         for page, anchor in re.findall(
-            r"(?<![\w.]/)(docs/[\w-]+\.md)(?:#([\w-]+))?", path.read_text(errors="replace")
+            r"(?<![\w.]/)(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text(errors="replace")
         )
     }
-    assert len(named) > 20
-    for path, page, anchor in named:
-        assert (REPO_ROOT / page).exists(), f"{name_of(path)} names {page}"
-        assert not anchor or anchor in anchors_of(REPO_ROOT / page), f"{name_of(path)}: #{anchor}"
+    assert {source for source, *_ in named} >= {
+        "mount/doctor/etcd.py",
+        "examples/monitoring/alerts.yaml",
+        "examples/deploy/helm/values.yaml",
+    }
+    for source, page, anchor in named:
+        assert (REPO_ROOT / page).exists(), f"{source} names {page}"
+        assert not anchor or anchor in anchors_of(REPO_ROOT / page), f"{source}: #{anchor}"
 
 
-def test_the_readme_links_to_every_page() -> None:
-    readme, *pages = PAGES
-    assert [page for page in pages if f"({name_of(page)})" not in readme.read_text()] == []
+@pytest.mark.parametrize(("index", "pages"), [(".", "docs/*.md"), ("docs/internals", "*.md")])
+def test_each_readme_links_to_all_its_pages(index: str, pages: str) -> None:
+    folder = REPO_ROOT / index
+    linked = re.findall(r"\]\(([^)]+)\)", (folder / "README.md").read_text())
+    assert {str(page.relative_to(folder)) for page in folder.glob(pages)} <= {"README.md", *linked}
+
+
+def test_help_and_readme_offer_both_ways_in() -> None:
+    for start in ("ckptfs mount /ckpt", "--durable s3://", "ckptfs run --over"):
+        assert start in str(cli.help) and start in PAGES[0].read_text()
 
 
 def test_the_chart_reads_each_system_from_the_race() -> None:

@@ -21,7 +21,7 @@ def test_class_names_are_unique() -> None:
 
 
 def test_documents_name_only_existing_paths() -> None:
-    for page in (*REPO_ROOT.glob("*.md"), *REPO_ROOT.glob("docs/*.md")):
+    for page in (*REPO_ROOT.glob("*.md"), *REPO_ROOT.glob("docs/**/*.md")):
         for path in re.findall(
             r"`((?:fs|replicator|mount|tests|examples)/[\w./-]+)`", page.read_text()
         ):
@@ -29,7 +29,7 @@ def test_documents_name_only_existing_paths() -> None:
 
 
 def test_life_of_a_job_names_each_part_of_run() -> None:
-    page, top = (REPO_ROOT / "docs/architecture.md").read_text(), REPO_ROOT / "mount/run"
+    page, top = (REPO_ROOT / "docs/internals/architecture.md").read_text(), REPO_ROOT / "mount/run"
     section = page.partition("## The life of a job")[2].partition("\n## ")[0]
     paths = re.findall(r"`(?:mount/run/)?([\w/]+\.py)`", section)
     assert [path for path in paths if not (top / path).exists()] == []

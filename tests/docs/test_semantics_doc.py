@@ -12,7 +12,7 @@ import re
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
-DOCUMENT = TESTS.parent / "SEMANTICS.md"
+DOCUMENT = TESTS.parent / "docs/internals/SEMANTICS.md"
 NOT_POSIX = ("test_side_by_side.py", "test_vfs_model.py", "test_virtual_xattrs.py")
 
 

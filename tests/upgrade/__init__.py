@@ -1,1 +1,1 @@
-"""Upgrades from each release. docs/formats.md says how to record a release."""
+"""Upgrades from each release. docs/internals/formats.md says how to record a release."""

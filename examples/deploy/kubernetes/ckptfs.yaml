@@ -13,7 +13,7 @@ metadata:
   name: ckptfs
   namespace: ckptfs
   annotations:
-    # EKS: an IAM role with access to the bucket. docs/kubernetes.md lists the permissions.
+    # EKS: an IAM role with access to the bucket. docs/security.md lists the permissions.
     eks.amazonaws.com/role-arn: arn:aws:iam::111122223333:role/ckptfs
 # Only the init container gets a token for the Kubernetes API. EKS adds a separate token for the IAM role.
 automountServiceAccountToken: false

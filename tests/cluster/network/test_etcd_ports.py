@@ -21,7 +21,7 @@ def etcd_commands(path):
 
 
 def test_every_documented_etcd_protects_its_peer_port():
-    pages = [*REPO_ROOT.glob("docs/*.md"), *REPO_ROOT.glob("examples/**/*.sh")]
+    pages = [*REPO_ROOT.glob("docs/**/*.md"), *REPO_ROOT.glob("examples/**/*.sh")]
     commands = [command for page in pages for command in etcd_commands(page)]
     assert commands
     for command in commands:

@@ -1,1 +1,1 @@
-"""`tests/run.sh --platforms`: runs tests with other stores, etcd, Pythons and kernels (docs/limits.md)."""
+"""`tests/run.sh --platforms`: runs tests with other stores, etcd, Pythons and kernels (docs/internals/limits.md)."""

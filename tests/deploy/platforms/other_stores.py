@@ -22,7 +22,7 @@ COMMANDS = {
         "-master.telemetry=false -volume.max=2000 -master.volumeSizeLimitMB=128"
     ),
 }
-# Tests of the contract that SeaweedFS fails. docs/limits.md lists the same differences.
+# Tests of the contract that SeaweedFS fails. docs/internals/limits.md lists the same differences.
 SEAWEEDFS_DIFFERS = {
     r"test_unusual_names_are_kept[s3-back\\slash]": "a backslash becomes a slash",
     r"test_unusual_names_are_kept[s3-control\x01\x1f\x7f]": "its upload is not listed",

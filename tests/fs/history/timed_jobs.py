@@ -56,7 +56,7 @@ class TimedJob:
         self.calls.sort(key=lambda call: call.at_s)
 
     def _remove_ambiguities(self):
-        """Leaves out the jobs whose calls could be those of another job (docs/monitoring.md)."""
+        """Leaves out the jobs whose calls could be those of another job (docs/internals/measurements.md)."""
         is_directory = self.layout == "directories"
         self.gathers_first &= is_directory and self.gap_s < self.train_s and not self.is_overlapping
         self.is_overlapping &= is_directory

@@ -26,7 +26,7 @@ ONLY_RAM = {
     "test_statfs.py",  # the size of the arena
     "test_holes_are_found_as_on_tmpfs",  # a disk has smaller blocks, so it finds more holes
 }
-NOT_IN_A_CLUSTER = {  # docs/limits.md and SEMANTICS.md have these exceptions
+NOT_IN_A_CLUSTER = {  # docs/internals/limits.md and SEMANTICS.md have these exceptions
     "test_many_levels",
     "test_many_hard_links",
     "test_sizes_up_to_the_kernels_limit",

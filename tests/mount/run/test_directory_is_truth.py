@@ -447,7 +447,9 @@ UNLIKE_BARE = {
 
 
 @long
-@pytest.mark.xfail(strict=True, reason="the mount has not followed the edit: docs/limits.md")
+@pytest.mark.xfail(
+    strict=True, reason="the mount has not followed the edit: docs/internals/limits.md"
+)
 @pytest.mark.parametrize("name", UNLIKE_BARE)
 def test_edit_is_seen_by_every_call(site, name):
     site.config.write_text("umount_drain_s = 5\nread_timeout_s = 5")

@@ -1,5 +1,5 @@
 # The signer, a pod that issues certificates to the pods of etcd and ckptfs. Only this pod has the private key of the
-# certificate authority (the Secret ckptfs-authority, see docs/kubernetes.md).
+# certificate authority (the Secret ckptfs-authority, see docs/internals/deployment.md).
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -15,7 +15,7 @@ metadata:
   namespace: ckptfs
   {{- with .Values.role }}
   annotations:
-    # EKS: an IAM role with access to the bucket. docs/kubernetes.md lists the permissions.
+    # EKS: an IAM role with access to the bucket. docs/security.md lists the permissions.
     eks.amazonaws.com/role-arn: {{ . }}
   {{- end }}
 # Only the init container gets a token for the Kubernetes API. EKS adds a separate token for the IAM role.
