@@ -13,6 +13,7 @@ class Sources:
 
     def __init__(self) -> None:
         self._sources: dict[tuple[int, int], Source] = {}
+        self.prefetched: dict[int, int] = {}  # versions by inode, from the store at a cold start
         self._checksums: dict[tuple[int, int], dict[int, bytes]] = {}
 
     def note(self, ino: int, version: int, copy_key: str) -> None:

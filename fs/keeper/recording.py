@@ -96,6 +96,8 @@ class OpenEntries:
 
     def _source_of(self, attr: Attr) -> Source:
         arena = self._open_files.arena
+        if arena.sources.prefetched.get(attr.ino) == attr.version:
+            return Source.STORE  # no RAM has survived
         if not attr.cached:  # a single mount has no other node
             return arena.sources.of(attr.ino, attr.version) if self.journal.arena else Source.STORE
         if arena.is_on_disk(attr.ino):

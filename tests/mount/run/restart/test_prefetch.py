@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.frameworks.lib import ENVIRONMENT, JOBS, LOOPBACK, need_installed
+from tests.mount.run.output.test_report import JOB
 from tests.mount.run.test_directory_is_truth import bare, in_bucket, start_all
 from tests.support.slow_directory import SlowDirectory
 from tests.support.waiting import wait_until
@@ -52,16 +53,29 @@ def finish(site, tasks):
     return outputs
 
 
-def test_job_loads_from_ram_unless_the_file_has_changed(site, store):
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=long)])
+def test_job_loads_from_ram_unless_the_file_has_changed(site, store, nodes):
     bare(
         store.path,
-        FILL + "for n in 9 10; do fill 2 step_$n/model.pt; fill 1 step_$n/optim.pt; done",
+        FILL + "for n in 9 10; do fill 4 step_$n/model.pt; fill 1 step_$n/optim.pt; done",
     )
-    (task,) = start(site, {"a": "cksum step_10/*"})
-    assert prefetched(task) == (3, "step_10/", "done")
+    tasks = start(site, dict.fromkeys(nodes, "cksum step_10/*"))
+    assert set(map(prefetched, tasks)) == {(5, "step_10/", "done")}
+    before = store.read_bytes
     bare(store.path, FILL + "fill 1 step_10/optim.pt")
-    assert finish(site, [task]) == [bare(store.on_server, "cksum step_10/*")]
-    assert store.read_bytes // MIB == 4
+    assert set(finish(site, tasks)) == {bare(store.on_server, "cksum step_10/*")}
+    assert store.read_bytes - before < 4 * MIB
+
+
+@long
+def test_report_says_that_the_checkpoint_came_from_the_store(site):
+    (site.base / "job.py").write_text(JOB)
+    job = f'{sys.executable} "$SHARED/job.py" %d "$SHARED/notes"'
+    assert start_all(site, {"a": job % 0})[0].wait() == 137
+    (task,) = start(site, {"b": job % 20})
+    assert prefetched(task) == (1, "step_20.pt", "done")
+    finish(site, [task])
+    assert "this job loaded step 20 from the store" in task.last_line
 
 
 @long
