@@ -1,6 +1,6 @@
 """Tells the first node of a step where the others are, and whether all can mount.
 
-    place.SESSION.NODE=ADDRESS=HINDERED=PLACE=FREE    ADDRESS: of its trial ports. HINDERED is 1 if the text has an
+    place.SESSION.NODE,ADDRESS,HINDERED=PLACE=FREE    ADDRESS: of its trial ports. HINDERED is 1 if the text has an
                                                       obstacle. FREE is 1 if no start has the lock of that place
     surveyed.SESSION.NODE                             the first node has tried all ports
 
@@ -63,7 +63,7 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
     with contextlib.ExitStack() as stack:
         if not obstacle and (meeting.is_first or contact):
             address = stack.enter_context(ports.listening(settings, contact))
-        words = f"{meeting.node}={address}={bool(obstacle):d}={place}={is_free:d}"
+        words = f"{meeting.node},{address},{bool(obstacle):d}={place}={is_free:d}"
         meeting.post("place", words, unicode_text(obstacle))
         if not meeting.is_first:
             meeting.wait_until(whom, lambda: not address or meeting.posted("surveyed"))
@@ -87,7 +87,8 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
 def _reports(meeting: Meeting) -> dict[str, _Report]:
     reports = {}
     for words in meeting.posted("place"):
-        node, *findings, place, free = words.split("=")
+        head, place, free = words.split("=")
+        node, *findings = head.split(",")
         address, hindered = findings or ("", "0")
         reports[node] = _Report(words, address, hindered == "1", place, free == "1")
     return reports
