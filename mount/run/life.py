@@ -79,6 +79,7 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
             settings,
             mount.store,
             lambda: not mount.is_always_cluster and had_cluster(mount.store),
+            lambda: entry is not None and entry.runs_bare(),
         )
 
         # 2. Claim the directory, or join the step that has it, or run without a mount.
@@ -95,6 +96,8 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
             if action in (Action.BARE, Action.FALL_BACK):
                 starting.close()
                 obstacle = entry.survey.obstacle * meeting.is_first
+                if obstacle and kills:
+                    opening.warn(["--kill-on-bad-exit needs a mount; pass it to the launcher too"])
                 return _run_bare(group, mount.command, view, directory, obstacle)
             # the first node of the last job has ended, and this one may still be freeing its memory
             patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0

@@ -150,6 +150,13 @@ class JobEntry:
         self._catch_up_until_s = 0.0
         self.survey = Survey()
 
+    def runs_bare(self) -> bool:
+        """Returns whether a start of this job has no mount, and has shown a sign of life since an earlier call."""
+        with contextlib.suppress(OSError):
+            starts = self._others.find(set())
+            return any(one.phase is Phase.BARE and one.id in self._others.alive for one in starts)
+        return False
+
     def take_turn(
         self,
         meeting: Meeting,

@@ -432,10 +432,17 @@ class _Arrival:
             self._board.close()
 
 
-def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False) -> Meeting | None:
+def gather(
+    step: JobStep,
+    boards: Sequence[Board],
+    *,
+    may_be_late: bool = False,
+    has_begun: Callable[[], bool] | None = None,
+) -> Meeting | None:
     """Waits for all nodes at the first board, and soon also at the second. Raises CkptfsError.
 
     Returns None if the step `may_be_alone`, and no other node comes. *may_be_late*: wait longer for that.
+    Also returns None if the job *has_begun* without a mount, so that no node admits this one.
     """
     arrivals = [_Arrival(board, step) for board in boards]
     main, notice, began_s = arrivals[0], WaitNotice(FIRST_NOTICE_S), time.monotonic()
@@ -452,6 +459,8 @@ def gather(step: JobStep, boards: Sequence[Board], *, may_be_late: bool = False)
                 raise main.error
             if isinstance(main.error, NotPrivate) and len(arrivals) == 1:
                 raise main.error
+            if waited_s > ALONE_S and has_begun is not None and has_begun():
+                break
             may_be_alone = may_be_alone and not main.has_company
             if any(one.error is None for one in arrivals):
                 refused = Stopwatch()

@@ -15,11 +15,16 @@ from mount.run.scheduler.step import JobStep, find_tasks, lone_step
 
 
 def meet(
-    step: JobStep, settings: Settings, store: ObjectStore | None, had_cluster: Callable[[], bool]
+    step: JobStep,
+    settings: Settings,
+    store: ObjectStore | None,
+    had_cluster: Callable[[], bool],
+    runs_bare: Callable[[], bool],
 ) -> Meeting:
     """Waits for the other nodes, if there are any. Raises CkptfsError.
 
     *store*: if the job writes to it. *had_cluster*: tells whether several nodes have used it before.
+    *runs_bare*: tells whether other nodes of this job run without a mount.
     """
     boards = [board_in_store(store, settings.store_directory)] if store else []
     # The nodes of a Slurm step need no common store. But tasks with a store each must not mix them.
@@ -28,9 +33,14 @@ def meet(
     if step.most_nodes == 1 or settings.read_only or not boards:
         return _meet_alone()
     # pods start minutes apart
-    may_be_late = step.may_be_alone and ("KUBERNETES_SERVICE_HOST" in os.environ or had_cluster())
-    if (meeting := gather(step, boards, may_be_late=may_be_late)) is not None:
+    is_pod = "KUBERNETES_SERVICE_HOST" in os.environ
+    may_be_late = step.may_be_alone and (is_pod or had_cluster())
+    # elsewhere, the other nodes may still be in the script's previous command
+    has_begun = runs_bare if step.takes_latecomers and (is_pod or step.elastic_nodes) else None
+    if (meeting := gather(step, boards, may_be_late=may_be_late, has_begun=has_begun)) is not None:
         return meeting
+    if runs_bare():
+        return _meet_alone()
     remedy = (
         f"pass --nodes 1 if each node has its own store, or --nodes {step.nodes} to wait for all"
     )

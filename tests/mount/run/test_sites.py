@@ -115,7 +115,7 @@ class Site:
             "FLAGS": self.base / f"flags-{self._jobs}",
             "CKPTFS_LISTEN": f"127.0.0.{ord(node)}",
         }
-        if tasks.count("RANKS=1 "):
+        if "RANKS=1 " in tasks:  # the setting would make a single node a cluster
             del env["CKPTFS_LISTEN"]
         with open(self.base / "output", "ab") as output:
             command = [
