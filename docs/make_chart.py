@@ -1,9 +1,10 @@
-"""Draws docs/race.png and docs/goodput.png from tables of docs/benchmarks.md: `python -m docs.make_chart`."""
+"""Draws the pictures of the tables of docs/benchmarks.md: `python -m docs.make_chart`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from tests.benchmarks.job_costs import measures
 from tests.benchmarks.page import read_table
 
 DOCS = Path(__file__).parent
@@ -16,12 +17,11 @@ PANELS = {
     "load on a node without a copy": "A node without\na copy loads it",
 }
 OURS, THEIRS = "#0072b2", "#b0b0b0"
-# the columns of the table of goodput, after the name of the call; their labels and colours
-WAYS = {
-    "": ("straight to the shared filesystem", THEIRS),
-    ", ckptfs": ("with ckptfs", OURS),
-    ", ckptfs, cleared": ("with ckptfs, if the site clears /dev/shm", "#7fb8d8"),
-}
+# the rows in the README's picture: gains, and then costs
+JOB_ROWS = (
+    *(measures.STALL, measures.ASYNC_STALL, measures.LOAD, measures.S3_LOAD),
+    *(measures.DURABLE, measures.START, measures.FAILED_END),
+)
 
 
 def read_panels(page: str) -> dict[str, dict[str, list[float]]]:
@@ -33,10 +33,16 @@ def read_panels(page: str) -> dict[str, dict[str, list[float]]]:
 
 
 def draw(docs: Path) -> None:
-    """Draws the race for the page of benchmarks in the directory *docs*."""
+    """Draws the pictures for the page of benchmarks in the directory *docs*."""
+    page = (docs / "benchmarks.md").read_text()
+    _draw_race(read_panels(page), docs)
+    if table := read_table(page, "job_costs"):
+        _draw_job(table, docs)
+
+
+def _draw_race(panels: dict[str, dict[str, list[float]]], docs: Path) -> None:
     from matplotlib.figure import Figure
 
-    panels = read_panels((docs / "benchmarks.md").read_text())
     figure = Figure(figsize=(10, 2.8), layout="constrained")
     all_axes = figure.subplots(1, len(PANELS), sharex=True, sharey=True)
     for axes, (row, title) in zip(all_axes, PANELS.items(), strict=True):
@@ -53,27 +59,29 @@ def draw(docs: Path) -> None:
     figure.savefig(docs / "race.png", dpi=100)
 
 
-def draw_goodput(docs: Path) -> None:
-    """Draws the README's picture in the directory *docs*."""
+def _draw_job(table: dict[str, dict[str, list[float]]], docs: Path) -> None:
     from matplotlib.figure import Figure
 
-    percents = read_table((docs / "benchmarks.md").read_text(), "goodput")["goodput"]
-    figure = Figure(figsize=(8, 3.3), layout="constrained")
-    for axes, call in zip(figure.subplots(2, sharex=True), ("save", "async_save"), strict=True):
-        for way, (label, colour) in WAYS.items():
-            bars = axes.barh(label, percents[call + way], color=colour)
-            axes.bar_label(bars, fmt="{:.1f}%", padding=3)
-        axes.set_title(f"dcp.{call}", fontsize=10, fontweight="bold", loc="left")
-        axes.set_xlim(0, 100)
-        axes.invert_yaxis()
-        axes.spines[["top", "right"]].set_visible(False)
-    figure.suptitle("Goodput: the share of a job's time that advances its training")
-    figure.supxlabel(
-        "Imitated scheduler and filesystem. Derived from five lost nodes for each bar.", fontsize=9
+    figure = Figure(figsize=(9, 4.2), layout="constrained")
+    axes = figure.subplots()
+    for side, shift, colour in ((measures.BARE, -0.2, THEIRS), (measures.OURS, 0.2, OURS)):
+        cells = {place + shift: table[row][side] for place, row in enumerate(JOB_ROWS)}
+        medians = [seconds[0] for seconds in cells.values()]
+        axes.barh(list(cells), medians, height=0.38, color=colour, label=side)
+        for place, seconds in cells.items():
+            axes.plot([min(seconds), max(seconds)], [place, place], color="black", linewidth=1)
+            axes.text(max(seconds), place, f"  {seconds[0]:g} s", va="center", fontsize=9)
+    axes.set_yticks(range(len(JOB_ROWS)), [row.replace("`", "") for row in JOB_ROWS])
+    axes.set_xlabel("seconds; shorter is better. Bar: median. Line: all samples.")
+    axes.set_title(
+        "3 simulated nodes; the store is slowed to 8 s for a save of 96 MiB", fontsize=10
     )
-    figure.savefig(docs / "goodput.png", dpi=100)
+    axes.invert_yaxis()
+    axes.margins(x=0.12, y=0.02)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside upper right", ncols=2, frameon=False)
+    figure.savefig(docs / "job_costs.png", dpi=100)
 
 
 if __name__ == "__main__":
     draw(DOCS)
-    draw_goodput(DOCS)

@@ -47,10 +47,7 @@ def write_documents(directory, root):
     for name, contents in (("docs/benchmarks.md", text), ("README.md", readme)):
         (root / name).write_text(contents)
         click.echo(f"wrote {root / name}")
-    if "ranks_limited" in results:
-        make_chart.draw(root / "docs")
-    if "goodput" in results:
-        make_chart.draw_goodput(root / "docs")
+    make_chart.draw(root / "docs")
     return [name for name in PARTS if name not in results]
 
 

@@ -6,25 +6,26 @@ import statistics
 from mount.bench.mounts import two_nodes
 from mount.bench.report import MOUNT
 from mount.upgrade import aliases
+from tests.benchmarks.job_costs import sites
 
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "plain copy"}
 _NO_CPU = "(?!CPU time)"
 # the parts that docs/benchmarks.md shows, each with a pattern for the start of its rows
 SHOWN = {
-    "goodput": "",
+    "job_costs": "",
     "node": "",
-    "ranks": _NO_CPU,
     "ranks_limited": _NO_CPU,
-    "large_uploads": "size|until it is|the same|elected node: (CPU time per|most memory)",
-    "etcd_load": "(create|close) during[^,]*$|create between saves,|etcd: (CPU b|extra|size|most)",
 }
-HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "ratio"
-HEADLINE_COLUMNS = {
-    "without root": "ckptfs",
-    "/dev/shm": "`/dev/shm`",
-    "bare directory": "a local disk",
-}
+HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "0.6.0", "ratio", "no huge pages"
+HEADLINE = """\
+![Bars of a job's waits, without and with ckptfs. docs/benchmarks.md has them as a table.](docs/job_costs.png)
+
+This is real PyTorch on three nodes that share two cores. **The nodes, Slurm, the training and a store that needs
+8 s for a checkpoint are [simulated](docs/benchmarks.md#a-job-on-three-nodes).** The job initialises for 8 s, while
+ckptfs prefetches. For [an assumed site](docs/benchmarks.md#wasted-time-at-three-sites) of 64 nodes, a formula turns
+these figures into the share of time that is wasted. It goes from {:.1f}% to {:.1f}% with blocking saves, and from
+{:.1f}% to {:.1f}% with asynchronous ones."""
 
 
 def number(value):
@@ -38,9 +39,7 @@ def cell(samples):
     return median if least == most else f"**{median}** ({least} to {most})"
 
 
-def table(result, shown=""):
-    old_names = aliases.renamed(aliases.ROWS).values()
-    rows = [row for row in result.rows if row.name not in old_names and re.match(shown, row.name)]
+def markdown(rows):
     targets = list(dict.fromkeys(target for row in rows for target in row.samples))
     targets = [target for target in targets if target not in HIDDEN_COLUMNS]
     targets.sort(key=lambda target: target != MOUNT)
@@ -51,16 +50,23 @@ def table(result, shown=""):
     lines += [
         [row.name, row.unit, *(cell(row.samples.get(target)) for target in targets)] for row in rows
     ]
-    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def table(result, shown=""):
+    old_names = aliases.renamed(aliases.ROWS).values()
+    rows = [row for row in result.rows if row.name not in old_names and re.match(shown, row.name)]
     machine = "{cpus}, Python {python}".format(**result.machine)
     machine = machine.replace(" x ", " cores of ", 1)  # "2 x" reads as two sockets
     notes = "; ".join([f"Measured on {result.date} with {machine}", *result.notes])
-    return f"`{result.command}`\n\n{text}\n\n{notes}."
+    return f"`{result.command}`\n\n{markdown(rows)}\n\n{notes}."
 
 
 def read_table(text, part):
     """Returns the table of a part on the page, by row and column: the median, and the extremes if they differ."""
     block = text.partition(f"<!-- results: {part} -->")[2].partition("<!-- end -->")[0]
+    if not block:
+        return {}
     head, _, *lines = (
         [cell.strip() for cell in line.split("|")[1:-1]]
         for line in block.splitlines()
@@ -84,14 +90,16 @@ def _replace(text, blocks):
 
 def fill(text, results):
     """Returns the page with *results* (by part). The blocks of other parts stay, with their own date and machine."""
-    return _replace(
-        text, {name: table(each, SHOWN.get(name, "")) for name, each in results.items()}
-    )
+    blocks = {name: table(each, SHOWN.get(name, "")) for name, each in results.items()}
+    if "job_costs" in results:
+        blocks["waste"] = markdown(sites.derive(results["job_costs"].rows))
+    return _replace(text, blocks)
 
 
 def fill_readme(readme, text):
     """Returns the README with the medians of the page *text*, so that the two cannot differ."""
-    lines = [["", *HEADLINE_COLUMNS.values()], ["---"] * (len(HEADLINE_COLUMNS) + 1)]
-    for name, cells in read_table(text, "node").items():
-        lines.append([name, *(f"{number(cells[column][0])} s" for column in HEADLINE_COLUMNS)])
-    return _replace(readme, {"headlines": "\n".join(f"| {' | '.join(line)} |" for line in lines)})
+    if not (waste := read_table(text, "waste")):
+        return readme
+    rows = (cells for name, cells in waste.items() if name.startswith("64 nodes"))
+    percents = (cells[side][0] for cells in rows for side in sites.SIDES)
+    return _replace(readme, {"job_costs": HEADLINE.format(*percents)})

@@ -74,14 +74,16 @@ _RANKS = f"{_RACE} --workload ranks --mib 672"
 _KILL = f"{_RACE} --workload kill --mib 256 --files 300"
 _SERIAL, _TINY_SERIAL = "python -m tests.benchmarks.serial --previous", "--mib 24 --rounds 1"
 PARTS = {
-    "goodput": Part(
-        "python -m tests.benchmarks.goodput node,cleared:save,async,run+save,run+async:equal --parallel 6",
-        "--tiny --samples 1",
-        limit_s=900,
+    "job_costs": Part(
+        "python -m tests.benchmarks.job_costs",
+        "--rank-mib 4 --transfer-s 2 --rounds 1",
+        limit_s=1800,
     ),
     "node": Part(f"{_RACE} --workload node --mib 672", _TINY_RACE, limit_s=600),
     "ranks": Part(_RANKS, _TINY_RACE, limit_s=900),
-    "ranks_limited": Part(f"{_RANKS} --store-mb-s 100", _TINY_RACE, limit_s=900),
+    "ranks_limited": Part(
+        f"{_RANKS} --store-mb-s 100 --also 'without root'", _TINY_RACE, limit_s=900
+    ),
     "zarr": Part(f"{_RACE} --workload zarr --mib 64", _TINY_RACE, limit_s=600),
     "race": Part(f"{_RACE} --mib 256 --files 300", _TINY_RACE, limit_s=1200),
     "kill": Part(_KILL, _TINY_RACE, limit_s=600),

@@ -19,7 +19,7 @@ from pathlib import Path
 import click
 
 from mount.bench.report import MOUNT, Row
-from tests.benchmarks.goodput.nodes import Node
+from tests.benchmarks.job_costs.nodes import Node
 from tests.benchmarks.rows import print_rows
 from tests.cluster.network.net import Net
 from tests.deploy.platforms import building, slurm

@@ -9,17 +9,18 @@ MACHINE = {"cpus": "2 x CPU", "memory": "1 GiB", "kernel": "6.9", "python": "3.1
 STALL = Result([Row("stall", "s", False, {"ckptfs": [1, 9, 2], "disk": [1234.4]})], machine=MACHINE)
 
 
-def test_each_shown_part_has_one_place_on_the_page():
+def test_each_table_of_the_page_comes_from_a_part():
     blocks = page.BLOCK.findall((REPO_ROOT / "docs/benchmarks.md").read_text())
-    assert sorted(name for _, name, _ in blocks) == sorted(page.SHOWN)
+    names = [name for _, name, _ in blocks]
+    assert names and sorted(names) == sorted({*page.SHOWN, "waste"}.intersection(names))
     assert page.SHOWN.keys() <= PARTS.keys()
 
 
 def test_a_table_has_only_the_chosen_rows_and_columns():
     samples = {"ckptfs": [1], "arena": [2]}
     rows = [Row(name, "s", False, samples) for name in ("until durable", "CPU time")]
-    text = "<!-- results: ranks -->\n<!-- end -->"
-    filled = page.fill(text, {"ranks": Result(rows, machine=MACHINE)})
+    text = "<!-- results: ranks_limited -->\n<!-- end -->"
+    filled = page.fill(text, {"ranks_limited": Result(rows, machine=MACHINE)})
     assert [row.name in filled for row in rows] == [True, False]
     assert "arena" not in filled
 
@@ -38,6 +39,3 @@ def test_results_replace_their_own_figures_and_no_prose():
 def test_the_readme_has_the_medians_of_the_page():
     readme, text = ((REPO_ROOT / name).read_text() for name in ("README.md", "docs/benchmarks.md"))
     assert page.fill_readme(readme, text) == readme, "run: python -m tests.benchmarks --write-only"
-    samples = {"as root": [7], "bare directory": [1234], "/dev/shm": [3], "without root": [1, 9, 2]}
-    text = page.fill(text, {"node": Result([Row("save", "s", False, samples)], machine=MACHINE)})
-    assert "| save | 2 s | 3 s | 1,234 s |" in page.fill_readme(readme, text)

@@ -116,6 +116,11 @@ class Net:
         _run("tc", "-n", self._namespace(name), "qdisc", "replace", "dev", "eth0", "root", *shape)
         _run("tc", "qdisc", "replace", "dev", self._namespace(name), "root", *shape)
 
+    def limit_hub(self, mbit_s: float) -> None:
+        """Limits the rate at which the hub sends to all nodes together. Traffic between nodes stays fast."""
+        shape = ("tbf", "rate", f"{mbit_s}mbit", "burst", "256kb", "latency", "30ms")
+        _run("tc", "qdisc", "replace", "dev", self._bridge, "root", *shape)
+
     def unlimit_sending(self, name: str) -> None:
         """Undoes `limit_sending`."""
         _run("tc", "-n", self._namespace(name), "qdisc", "del", "dev", "eth0", "root")

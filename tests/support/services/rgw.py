@@ -74,7 +74,7 @@ memstore device bytes={memory_bytes}
 osd class update on start=false
 [client]
 rgw data={base}/rgw
-rgw frontends=beast endpoint=127.0.0.1:{port} tcp_nodelay=1 {tls}
+rgw frontends=beast endpoint=127.0.0.1:{port} tcp_nodelay=1 {second_endpoint} {tls}
 rgw gc max objs=1
 rgw gc obj min wait=1
 rgw gc processor period=2
@@ -104,8 +104,9 @@ class User(NamedTuple):
 class Rgw:
     """A running gateway. `start` creates it, `close` ends it."""
 
-    def __init__(self, base: Path, certificates: Path | None) -> None:
+    def __init__(self, base: Path, certificates: Path | None, address: str = "") -> None:
         self.base = base
+        self._address = address
         self._certificates = certificates
         self.access_key = "AKIACKPTFSTESTS00000"
         self.secret_key = secrets.token_hex(20)
@@ -114,13 +115,14 @@ class Rgw:
         self._numbers = itertools.count(1)
 
     @classmethod
-    def start(cls, base: Path, certificates: Path | None = None) -> Rgw:
+    def start(cls, base: Path, certificates: Path | None = None, address: str = "") -> Rgw:
         """Starts all processes with data below *base*, which must be new. AssertionError shows the last log lines.
 
         *certificates*: a directory from `ckptfs certs`, for HTTPS on `tls_port`.
+        *address*: one more on which it serves `port`, for nodes that have their own network.
         """
         for attempts_left in reversed(range(START_ATTEMPTS)):
-            rgw = cls(base, certificates)
+            rgw = cls(base, certificates, address)
             try:
                 rgw._start()
                 return rgw
@@ -235,6 +237,7 @@ class Rgw:
                 base=run,
                 mon_port=mon_port,
                 port=self.port,
+                second_endpoint=f"endpoint={self._address}:{self.port}" if self._address else "",
                 tls=tls,
                 memory_bytes=MEMORY_BYTES,
             )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.deploy.platforms.slurm import NODE_SETUP, USER
 from tests.support import harness
-from tests.support.waiting import NEVER_S, wait_until
+from tests.support.waiting import PROGRAM_S, wait_until
 
 
 class Node:
@@ -77,7 +77,8 @@ class Step:
         for path in (records, records / "events"):
             os.chown(path, USER, USER)
         self._events, self._read_bytes = [], 0
-        self.began_s = time.monotonic()
+        self._statuses, self._ended_s = [], 0
+        self._began_s = time.monotonic()
         for rank, node in enumerate(nodes):
             place = {"SLURM_PROCID": str(rank), "SLURMD_NODENAME": node.name}
             own = json.dumps(plan | {"rank": rank, "records": str(records)})
@@ -85,15 +86,10 @@ class Step:
             self._tasks.append(threading.Thread(target=self._reap, args=(task, node), daemon=True))
             self._tasks[-1].start()
 
-    @staticmethod
-    def _reap(task, node):
-        task.wait()
+    def _reap(self, task, node):
+        self._statuses.append(task.wait())
+        self._ended_s = time.monotonic()
         node.kill()
-
-    def schedule(self, every, skipped):
-        """Lets the ranks train, and save after *every* steps. The first *skipped* steps take no time."""
-        (self._records / "new").write_text(json.dumps([every, skipped]))
-        (self._records / "new").rename(self._records / "schedule")
 
     def events(self, name, rank=0):
         """Returns the events of a rank; with None, those of all ranks."""
@@ -104,23 +100,35 @@ class Step:
                 self._read_bytes += len(line) + 1
         return [one for one in self._events if one["event"] == name and rank in (None, one["rank"])]
 
-    def wait_for(self, name, count, rank=0):
-        def has_happened():
-            assert self.is_running(), f"a task has ended before the event {name!r}"
-            return len(self.events(name, rank)) >= count
+    def wait_for(self, name):
+        """Returns the first such event of rank 0."""
 
-        wait_until(has_happened, f"the event {name!r}", 0.1, limit_s=NEVER_S)
-        return self.events(name, rank)[:count]
+        def events():
+            was_running, events = self.is_running(), self.events(name)
+            assert events or was_running, f"a task has ended before the event {name!r}"
+            return events
+
+        return wait_until(events, f"the event {name!r}", 0.1, limit_s=PROGRAM_S)[0]
+
+    def start_s(self):
+        """Returns the seconds until the command ran on all nodes."""
+        return max(event["at_s"] for event in self.events("started", None)) - self._began_s
+
+    def wait_for_success(self):
+        """Returns the time at which the last task has ended."""
+        ended_s = self.end_within(PROGRAM_S)
+        assert not any(self._statuses), f"the tasks have ended with {self._statuses}"
+        return ended_s
 
     def is_running(self):
-        return all(task.is_alive() for task in self._tasks)
+        return not self._statuses
 
     def terminate(self):
         for node in self._nodes:
             node.signal(signal.SIGTERM)
 
     def end_within(self, limit_s):
-        """Waits for the tasks, and kills those that take longer."""
+        """Waits for the tasks, and kills those that take longer. Returns the time at which the last has ended."""
         deadline_s = time.monotonic() + limit_s
         for task in self._tasks:
             task.join(max(0, deadline_s - time.monotonic()))
@@ -130,3 +138,4 @@ class Step:
         for node, task in zip(self._nodes, self._tasks, strict=True):
             node.kill()
             task.join()
+        return self._ended_s

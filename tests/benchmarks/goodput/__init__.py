@@ -1,1 +1,0 @@
-"""The time that failures and saves cost a job, with and without `ckptfs run`."""
