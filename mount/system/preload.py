@@ -31,7 +31,7 @@ def library_problem(library: Path = LIBRARY) -> tuple[str, str] | None:
 
 
 def has_lane(arena: Path) -> bool:
-    """Returns whether a job can use the direct lane. A worker with passthrough has no tickets."""
+    """Returns whether a job can use the direct lane."""
     return os.path.exists(arena / TICKETS) and not library_problem()
 
 
