@@ -26,7 +26,7 @@ import xxhash
 DIGEST_BYTES = 16
 MIN_BLOCK_BYTES = 8 << 20
 MAX_BLOCKS = 64
-_READ_BYTES = 4 << 20  # each read and each update of a checksum takes the GIL
+_READ_BYTES = 1 << 20  # stays in the CPU's cache; each read and each update takes the GIL
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 Invariants:
 - No transfer waits for a mover. Without one that is ready, the caller does the work itself.
 - A mover starts only after so many bytes that its start pays off, and another one only while all are busy.
+  Bytes at a rate that the worker handles easily do not count.
 - A mover ends after IDLE_S without an order, and is killed if it does not answer for HANG_S.
 - After a mover has failed, none starts for RETRY_S.
 """
@@ -49,11 +50,15 @@ _PROCESS = Path(__file__).with_name("process.py")
 
 
 class MoverKind(NamedTuple):
-    """*module* has the program, which gets *setup*. *start_bytes*: so much work justifies the start of one mover."""
+    """*module* has the program, which gets *setup*. *start_bytes*: so much work justifies the start of one mover.
+
+    *easy_bytes_s*: up to this rate, a mover would only add the cost of its start.
+    """
 
     module: str
     setup: bytes
     start_bytes: int
+    easy_bytes_s: int = 0
 
 
 class _Mover:
@@ -136,6 +141,9 @@ class MoverPool:
         with self._lock:
             if now_s > self._counted_s + IDLE_S:
                 self._recent_bytes = 0
+            else:
+                easy_bytes = int((now_s - self._counted_s) * self._kind.easy_bytes_s)
+                self._recent_bytes = max(0, self._recent_bytes - easy_bytes)
             self._recent_bytes += size_bytes
             self._counted_s = now_s
             wanted = min(self._limit, self._recent_bytes // self._kind.start_bytes)

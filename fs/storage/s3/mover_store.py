@@ -30,6 +30,7 @@ from fs.storage.s3.mover_program import PutPart, ReadRange, StoreFailure, StoreR
 from fs.storage.s3.options import S3Options
 
 START_BYTES = 512 << 20  # importing boto3 costs as much CPU time as transferring half of that
+EASY_BYTES_S = 128 << 20  # takes about a quarter of a slow core
 _ERRORS = (ObjectChanged, ObjectMissing, TransferDamaged, UploadMissing, StoreError)
 _RESULTS = msgspec.msgpack.Decoder(StoreResult | StoreFailure | MoverCrash)
 
@@ -82,4 +83,4 @@ class MovedStore:
 def store_movers(bucket: str, prefix: str, options: S3Options) -> MoverKind:
     """Describes the movers of a store."""
     setup = msgspec.msgpack.encode(StoreSetup(bucket, prefix, options))
-    return MoverKind(StoreSetup.__module__, setup, START_BYTES)
+    return MoverKind(StoreSetup.__module__, setup, START_BYTES, EASY_BYTES_S)

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -33,6 +34,18 @@ def test_little_work_starts_no_mover(kind: MoverKind) -> None:
         assert not pool._movers and pool.open_channel() is None
         pool.count(1)
         wait_until(pool.pids, "a mover")
+
+
+@pytest.mark.parametrize(("bytes_s", "starts"), [(10, False), (20, True)])
+def test_only_fast_transfers_start_a_mover(
+    kind: MoverKind, monkeypatch: pytest.MonkeyPatch, bytes_s: int, starts: bool
+) -> None:
+    now_s = 0
+    monkeypatch.setattr(pool_module, "time", SimpleNamespace(monotonic=lambda: now_s))
+    with pool_of(kind._replace(easy_bytes_s=10)) as pool:
+        while (now_s := now_s + 1) < 12:
+            pool.count(bytes_s)
+        assert wait_until(pool.pids, "a mover") if starts else not pool._movers
 
 
 def test_pool_grows_only_while_all_are_busy(kind: MoverKind) -> None:
