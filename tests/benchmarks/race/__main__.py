@@ -17,7 +17,7 @@ from mount.console.output import json_option
 from tests.benchmarks.race import cpu, measures
 from tests.benchmarks.race.job import Job, touch_memory
 from tests.benchmarks.race.lab import Lab, admit_user
-from tests.benchmarks.race.systems import IN_CLUSTER, JOBS, ON_ONE_NODE, SYSTEMS
+from tests.benchmarks.race.systems import IN_CLUSTER, ON_ONE_NODE, SYSTEMS, UserJob
 from tests.support import harness
 
 
@@ -161,7 +161,7 @@ def main(as_json, workload, mib, files, rounds, store_mb_s, only, also):
     def run(progress):
         with contextlib.ExitStack() as stack:
             stack.callback(harness.close_all)
-            if JOBS.keys() & names:
+            if any(issubclass(SYSTEMS[name], UserJob) for name in names):
                 admit_user()
             lab = None if workload == "node" else Lab(stack, store_mb_s)
             # one node needs no memory for copies

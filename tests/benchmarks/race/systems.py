@@ -151,8 +151,8 @@ class Ckptfs(System):
         if time.monotonic() < self._next_look_s and grown < sum(sizes.values()):
             return False
         self._next_look_s = time.monotonic() + 1
-        paths = (self.writer.path / directory / name for name in reversed(sizes))
-        return all(self._state(path) in ("replicated", "durable") for path in paths)
+        # A directory has the state of its least safe file. A question for each file would add to the time.
+        return self._state(self.writer.path / directory) in ("replicated", "durable")
 
     def _state(self, path):
         return os.getxattr(path, "user.ckptfs.state").decode()
@@ -164,6 +164,7 @@ class UserJob(Ckptfs):
     command = *AS_USER, *isolated.command("mount.cli.main")
     user, options, has_library = USER, (), True
     loads = loses_nodes = False  # no new node joins it
+    rules = '[[rules]]\npath = "**"\npersist = "never"\n'  # of one node
 
     def start(self):
         for _ in range(3 if self.lab else 1):
@@ -189,7 +190,7 @@ class UserJob(Ckptfs):
             )  # fmt: skip
         else:
             rules = machine.base / "rules.toml"
-            rules.write_text('[[rules]]\npath = "**"\npersist = "never"\n')
+            rules.write_text(self.rules)
             env, place = {}, ("--over", machine.path, "--config", rules)
         words = "run", "--size", "4GiB", *place, *self.options, "--", *TRAINER
         process = machine.start(*self.command, *words, env=env, **PIPES)
@@ -197,6 +198,10 @@ class UserJob(Ckptfs):
 
     def _state(self, path):
         return self.writer.trainer.call("state", path)
+
+
+class UploadingJob(UserJob):
+    rules = ""
 
 
 class SmallPagesJob(UserJob):
@@ -211,7 +216,7 @@ class PlainJob(UserJob):
 
 class RootJob(UserJob):
     command = isolated.command("mount.cli.main")
-    user, options, has_library = 0, ("--require-passthrough",), False
+    user, options = 0, ("--require-passthrough",)
 
 
 class CkptfsAlone(Ckptfs):
@@ -290,7 +295,7 @@ JOBS = {
     "plain lane": PlainJob,
     measures.ROOT: RootJob,
 }
-ON_ONE_NODE = JOBS | {"/dev/shm": Shm, "bare directory": Bare}
+ON_ONE_NODE = JOBS | {"with uploads": UploadingJob, "/dev/shm": Shm, "bare directory": Bare}
 IN_CLUSTER = JOBS | {
     "ckptfs": Ckptfs,
     "no replica": CkptfsAlone,
