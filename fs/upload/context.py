@@ -168,7 +168,7 @@ class TransferContext:
     - *is_failing*: whether the last request to the store has failed.
     - *holds*: whether an open file on any node still needs the object under a key.
     - *commits*, *remote*: only in a cluster.
-    - *wait_for_save*: in a cluster, delays the hashing of a large file while the job needs the cores.
+    - *wait_for_save*: delays the hashing of a large file while the job needs the cores.
     """
 
     index: Index

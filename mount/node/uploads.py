@@ -21,13 +21,16 @@ from fs.upload.arrivals import Arrivals
 from fs.upload.context import TransferContext, TransferSizes
 from fs.upload.durability import Durable
 from fs.upload.multipart_table import MultipartTable
+from fs.upload.priority import PeerPriority
 from fs.upload.publisher import Publisher
 from fs.upload.recorder import ChangeNotices, find_unrecorded
+from fs.upload.save_pause import SavePause
 from fs.upload.scheduler import Schedule
 from mount.node import preemption
 from mount.node.cache import Cache
 from mount.node.core import Core
 from mount.node.cycles import Cycles
+from mount.system.cores import SpareCores
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -62,6 +65,13 @@ class Uploads:
         sizes = TransferSizes(part_bytes=settings.part_bytes())
         if as_directory(store) is not None and sizes == TransferSizes():
             sizes = TransferSizes(file_part_bytes=DIRECTORY_PART_BYTES)
+        cores = SpareCores()
+        if in_cluster:
+            wait_for_save = cycles.wait_for_save.stand_in()  # the replicas share its pause
+        else:
+            wait_for_save = SavePause(
+                core.open_files, core.paths, cores.exist, self._is_urgent
+            ).wait
         self.transfer = TransferContext(
             core.index,
             core.open_files,
@@ -78,7 +88,8 @@ class Uploads:
             holds=cache.manager.fetcher.holds,
             commits=cycles.commits.stand_in() if in_cluster else None,
             remote=cycles.remote_files.stand_in() if in_cluster else None,
-            wait_for_save=cycles.wait_for_save.stand_in() if in_cluster else None,
+            priority=PeerPriority(cores.exist),
+            wait_for_save=wait_for_save,
         )
         self.publisher = Publisher(self.transfer, self.schedule, core.tree, cycles.site.stand_in())
         self.notices = ChangeNotices(
@@ -94,6 +105,12 @@ class Uploads:
         )
 
     # a single mount
+
+    def _is_urgent(self) -> bool:
+        """Returns whether the job may be waiting for uploads."""
+        schedule = self.schedule
+        may_fsync_wait = any(numbered.rule.fsync != "local" for numbered in schedule.policy.rules)
+        return may_fsync_wait or schedule.draining or schedule.has_memory_pressure
 
     def find_unrecorded(self) -> None:
         find_unrecorded(self._core.index, self.differences, self._core.open_files)

@@ -9,6 +9,7 @@ import trio
 
 from fs.metadata.paths import ObjectKeys
 from fs.policy.rules import Policy, Rule
+from fs.upload.save_pause import SavePause
 from mount.config.settings import parse_address
 from mount.node.cache import Cache
 from mount.node.cluster.job_failures import JobFailures
@@ -47,7 +48,6 @@ from replicator.replication.read_repair import ReadRepair
 from replicator.replication.relocation import Relocator
 from replicator.replication.replica_space import ReplicaSpace
 from replicator.replication.report import ReplicaReport
-from replicator.replication.save_pause import SavePause
 from replicator.replication.shared_reads import SharedReads
 from replicator.transport import messages
 from replicator.transport.link import Link
@@ -172,7 +172,7 @@ class ClusterReplicas:
             )
 
         self._cores = SpareCores()
-        pause = SavePause(core.open_files, self._cores.exist, is_urgent)
+        pause = SavePause(core.open_files, core.paths, self._cores.exist, is_urgent)
         cycles.wait_for_save.bind(pause.wait)
         senders = trio.CapacityLimiter(max(MIN_SENDERS, settings.transfers))
         self.peer_server = PeerServer(

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from replicator.replication.save_pause import GROWTH_BYTES, PAUSE_S
+from fs.upload.save_pause import GROWTH_BYTES, PAUSE_S, is_named_like_save
 from tests.support.virtual.cluster import run
 
 DATA = bytes(range(256)) * (2 << 12)
@@ -100,8 +100,6 @@ def test_readers_and_small_files_do_not_wait():
     run(story)
 
 
-@pytest.mark.long
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="any growing file counts as a save")
 def test_a_growing_cache_of_data_does_not_delay_a_checkpoint():
     async def story(cluster):
         cluster.has_spare_cores = False
@@ -120,3 +118,29 @@ def test_a_growing_cache_of_data_does_not_delay_a_checkpoint():
             return await node.ask("wait", "run", until="replicated", timeout_s=1.0)
 
     assert not run(story).timed_out
+
+
+def test_only_the_names_of_saves_cause_a_pause():
+    saves = """step_5/0.bin last.pt.tmp out/.tmpAb3xYz pytorch_model.bin latest/__3_0.distcp
+        100.orbax-checkpoint-tmp-1/d/0123abcd tmp-checkpoint-5/rank0.bin""".split()
+    others = """checkpoints/cache.arrow cache-00001-of-00008.arrow data/train.bin features.h5
+        shard-000012.tar data/tmp_k3j9a_x blobs/0123abcd.incomplete traj.xtc""".split()
+    assert list(filter(is_named_like_save, saves + others)) == saves
+
+
+@pytest.mark.parametrize("cause", ["", "spare cores", "fsync", "drain"])
+def test_uploads_of_a_single_node_wait_only_if_that_helps(cause):
+    async def story(cluster):
+        cluster.has_spare_cores = cause == "spare cores"
+        node = await cluster.add(cluster="")
+        if cause == "drain":
+            node.parts.uploads.note_drain(has_begun=True)
+        saving = await cluster.nursery.start(save, cluster, node)
+        await trio.sleep(SOON_S)
+        assert bool(cluster.store.uploads("")) == bool(cause)
+        saving.cancel()
+        await trio.sleep(1)
+        assert cause or cluster.store.uploads("")
+
+    rules = [{"path": "**", "fsync": "durable"}] if cause == "fsync" else []
+    run(story, has_store=True, rules=rules)

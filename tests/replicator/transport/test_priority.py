@@ -10,16 +10,29 @@ import trio
 import trio.testing
 
 from fs.storage.checksums import digest
-from fs.upload.priority import BYTES_PER_PART, GAP_S, PAUSE_S, POLL_S, STALL_S, PeerPriority
+from fs.upload.priority import (
+    BUSY_GAP_S,
+    BYTES_PER_PART,
+    GAP_S,
+    PAUSE_S,
+    POLL_S,
+    STALL_S,
+    PeerPriority,
+)
 from replicator.transport.messages import Fetch, UploadPart
 from tests.replicator.transport.test_peers import FILE_VERSION, INO, MIB, Holder
 
 
 def starts_of_parts(
-    piece_s: float, pieces: int, until_s: float, piece_bytes: int = 0
+    piece_s: float,
+    pieces: int,
+    until_s: float,
+    piece_bytes: int = 0,
+    *,
+    has_spare_cores: bool = True,
 ) -> list[float]:
     """Returns when parts of 0.1 s begin, while *pieces* of *piece_s* are sent to another node."""
-    priority, starts_s = PeerPriority(), []
+    priority, starts_s = PeerPriority(lambda: has_spare_cores), []
 
     async def serve() -> None:
         for _ in range(pieces):
@@ -53,6 +66,11 @@ def test_uploads_get_half_of_the_time_beside_endless_copies() -> None:
 def test_fast_copies_leave_a_share_to_uploads() -> None:
     starts_s = starts_of_parts(0.1, 100, 3, BYTES_PER_PART // 8)
     assert starts_s == pytest.approx([0.8, 1.6, 2.4], abs=2 * POLL_S)
+
+
+def test_copies_that_need_all_cores_leave_no_share() -> None:
+    starts_s = starts_of_parts(0.1, 20, 3, BYTES_PER_PART // 8, has_spare_cores=False)
+    assert starts_s[0] == pytest.approx(2 + BUSY_GAP_S, abs=2 * POLL_S)
 
 
 def test_uploads_do_not_wait_for_a_stalled_transfer() -> None:

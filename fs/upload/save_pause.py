@@ -6,23 +6,42 @@ priority of threads would not do: one that starves may hold the GIL, and a user 
 Invariants:
 - A pause lasts at most PAUSE_S. The next one waits for as long as it has lasted, so transfers never starve.
 - Only files that grow fast cause one. So it ends when writers wait, for example for memory.
+- Only files that are named like a save cause one. A wrong guess costs only time.
 - Transfers that have begun continue. Small files and readers do not wait (replicator.replication.peer_server).
 """
 
 from __future__ import annotations
 
+import functools
 import math
+import re
 from collections.abc import Callable
 from typing import NamedTuple
 
 import trio
 
 from fs.cache.open_files import OpenFiles
+from fs.checkpoints.names import NAMES_CACHED, is_temporary, recognise
+from fs.metadata.paths import ObjectKeys
 
 PAUSE_S = 3.0
 LOOK_S = 0.05
 GAP_S = 1.0  # between two pauses, at least: another node repeats its request sooner
 GROWTH_BYTES, QUIET_S = 2 << 20, 0.2  # a slower writer leaves most of its core to others
+# Data sets end in .bin, .h5 or .npz too, so these need a word. safetensors first writes .tmpAb3xYz.
+_SAVE_NAME = re.compile(
+    r"(?<![a-z])(?:checkpoint|ckpt|model|weights|params|variables|states?|optim(?:izer)?|scheduler"
+    r"|pth?|safetensors|distcp|keras|nemo|pdparams|pdopt)(?![a-z])|^\.tmp[0-9a-z]{6}$",
+    re.IGNORECASE,
+)
+
+
+@functools.lru_cache(NAMES_CACHED)
+def is_named_like_save(key: str) -> bool:
+    """Returns True for step_5/0.bin, last.pt.tmp and checkpoint.tmp/0.bin, but not for checkpoints/cache.arrow."""
+    *directories, name = key.split("/")
+    names = name, *filter(is_temporary, directories)
+    return any(map(_SAVE_NAME.search, names)) or recognise(key) is not None
 
 
 class _Growth(NamedTuple):
@@ -38,10 +57,12 @@ class SavePause:
     def __init__(
         self,
         open_files: OpenFiles,
+        paths: ObjectKeys,
         has_spare_cores: Callable[[], bool],
         is_urgent: Callable[[], bool],
     ) -> None:
         self._open_files = open_files
+        self._paths = paths
         self._has_spare_cores = has_spare_cores
         self._is_urgent = is_urgent
         self._files: dict[int, _Growth] = {}
@@ -73,7 +94,8 @@ class SavePause:
     def _has_growing_file(self, now_s: float) -> bool:
         before, self._files = self._files, {}
         for ino in self._open_files.writing_inodes():
-            if ino not in self._open_files.logs:
+            is_saved = ino in before or any(map(is_named_like_save, self._paths.keys(ino)))
+            if is_saved and ino not in self._open_files.logs:
                 new = _Growth(self._open_files.arena.allocated_bytes(ino), now_s)
                 old = before.get(ino, new)
                 has_grown = abs(new.size_bytes - old.size_bytes) >= GROWTH_BYTES
