@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import shutil
@@ -82,7 +83,10 @@ def find_etcd() -> EtcdProgram:
     programs, errors = [], []
     for path in dict.fromkeys(filter(None, paths)):
         try:
-            programs.append(_examine(path))
+            status = os.stat(path)
+            programs.append(_examine(path, (status.st_ino, status.st_size, status.st_ctime_ns)))
+        except OSError as error:
+            errors.append(CkptfsError(f"{path}: cannot be run: {error}; install etcd again"))
         except CkptfsError as error:
             errors.append(error)
     if not programs:
@@ -90,8 +94,12 @@ def find_etcd() -> EtcdProgram:
     return max(programs, key=lambda program: program.version)
 
 
-def _examine(path: str) -> EtcdProgram:
-    """Returns a program with its version. Raises CkptfsError if it does not run, or is too old."""
+@functools.lru_cache(maxsize=2)
+def _examine(path: str, stamp: tuple[int, ...]) -> EtcdProgram:
+    """Returns a program with its version. Raises CkptfsError if it does not run, or is too old.
+
+    *stamp*: changes with the file. The daemons of a job are forks, so they inherit the result.
+    """
     remedy = f"put a newer one first in PATH, for example from {_CONDA}"
     try:
         done = subprocess.run(

@@ -18,7 +18,7 @@ from mount.config import loader
 from mount.config.settings import ConfigError
 from mount.daemon.bootstrap import certificates, own_address
 from mount.daemon.bootstrap.enrolment import Enrolment
-from mount.daemon.bootstrap.etcd_process import EtcdProcess, find_etcd
+from mount.daemon.bootstrap.etcd_process import EtcdProcess, _examine, find_etcd
 from mount.daemon.bootstrap.roster import known_members
 from mount.daemon.bootstrap.state_dir import PORT_COUNT, Address, StateDir
 from mount.daemon.bootstrap.tokens import JoinToken
@@ -40,6 +40,7 @@ def fake_etcd(tmp_path, monkeypatch):
             f'#!/bin/sh\n[ "$1" = --version ] && echo "etcd Version: {version}" && exit\n{script}\n'
         )
         program.chmod(0o755)
+        _examine.cache_clear()  # two files of one tick of the clock can look the same
 
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     install("3.4.23")

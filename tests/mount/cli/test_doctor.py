@@ -213,9 +213,11 @@ def test_missing_etcd_fails_only_where_it_is_needed(tmp_path, monkeypatch):
     assert levels(new_cluster=True) == levels(join="node-1") == ["fail"]
     assert (levels(), levels(cluster="etcds://etcd-1")) == (["warn"], [])
     for version, expected in (("3.3.25", "fail"), ("3.5.9", "ok")):
-        (tmp_path / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}")
+        (tmp_path / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}; echo >> $0.runs")
         (tmp_path / "etcd").chmod(0o755)
         assert levels(new_cluster=True) == [expected]
+    assert levels(new_cluster=True) == ["ok"]
+    assert (tmp_path / "etcd.runs").read_text() == "\n\n"  # once for each program
 
 
 @pytest.mark.parametrize("is_user", [False, True])
