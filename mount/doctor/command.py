@@ -101,6 +101,8 @@ def check_direct_lane() -> list[DoctorFinding]:
 
 def check_privileges() -> list[DoctorFinding]:
     refusal = features.mount_obstacle(covers=True)
+    if refusal and namespaces.may_mount() and features.mount_obstacle(covers=False):
+        return [fail(*refusal)]
     findings = doctor_rules.judge_privileges(
         os.getuid(), namespaces.why_no_mount(), refusal, _read_text(doctor_rules.FUSE_CONF)
     )

@@ -18,6 +18,7 @@ from fs.syscalls import copy_file_range, memfd_create
 from mount.system import fuse_device, namespaces, run_dir
 
 KERNEL, DEVICE, PRIVILEGES = "kernel", "/dev/fuse", "privileges"
+_NAMESPACE = "a mount namespace"
 _KERNEL_REMEDY = "ask the administrator for a newer kernel, or for a seccomp filter that allows it"
 _MOUNT_REMEDY = "ask the administrator whether the kernel, seccomp or a security module forbids it"
 
@@ -69,14 +70,16 @@ def device_obstacle() -> Obstacle | None:
 
 def mount_obstacle(covers: bool, *, has_tasks: bool = False) -> Obstacle | None:
     """Tries the namespaces that a job needs, and a mount in them. The arguments are those of `obstacle`."""
-    if not covers and not namespaces.why_no_mount():
-        return None  # the job needs no namespace
+    if not (covers or namespaces.may_mount() or namespaces.why_no_mount()):
+        return None  # fusermount3 mounts, without a namespace
     reader, writer = os.pipe()
     with open(reader, "rb") as answers:
         with open(writer, "wb", 0) as answer:
             if (child := os.fork()) == 0:
                 try:
-                    answer.write(os.fsencode("\0".join(_try_mounting(has_tasks) or ["mounted"])))
+                    answer.write(
+                        os.fsencode("\0".join(_try_mounting(covers, has_tasks) or ["mounted"]))
+                    )
                 finally:
                     os._exit(0)
         fields = os.fsdecode(answers.read()).split("\0")
@@ -87,12 +90,12 @@ def mount_obstacle(covers: bool, *, has_tasks: bool = False) -> Obstacle | None:
     return None if fields == ["mounted"] else Obstacle(*fields)
 
 
-def _try_mounting(has_tasks: bool) -> Obstacle | None:
+def _try_mounting(covers: bool, has_tasks: bool) -> Obstacle | None:
     """Mounts in new namespaces, which this process never leaves."""
     identity = namespaces.true_identity()
     base = run_dir.base_dir(identity.uid)  # the rules of a security module can depend on the path
     target = next(path for path in (base, *base.parents) if _may_enter(path))
-    attempt = "a mount namespace"
+    attempt = _NAMESPACE
     try:
         if namespaces.may_mount():
             namespaces.copy_mounts()
@@ -107,6 +110,8 @@ def _try_mounting(has_tasks: bool) -> Obstacle | None:
     except namespaces.NamespaceRefused as error:
         return Obstacle(PRIVILEGES, error.cause, error.remedy)
     except OSError as error:
+        if attempt == _NAMESPACE and not covers:
+            return None  # only this trial needs it; root can also mount in a chroot
         cause = f"{attempt} is refused ({os.strerror(error.errno or errno.EPERM)})"
         return Obstacle(PRIVILEGES, cause, _MOUNT_REMEDY)
     return None

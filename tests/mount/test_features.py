@@ -1,12 +1,15 @@
 """The probe of features, and a user's job, on kernels from which seccomp takes single calls."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 
 from tests.mount.run.node.test_containers import RUN
 from tests.mount.run.node.test_containers import account as account
 from tests.support import seccomp
+from tests.support.harness import REPO_ROOT
 from tests.support.workloads import crashing_save
 
 pytestmark = pytest.mark.mount
@@ -53,6 +56,17 @@ def test_only_tasks_need_open_tree(account):
 def test_doctor_and_run_name_the_same_cause(account, feature):
     assert CAUSES[feature] in account.run(f"{without(feature)} ckptfs doctor --json", status=1)
     assert CAUSES[feature] in account.run(f"{without(feature)} {RUN} --over . -- true")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("feature", "levels"),
+    [("new_mounts", "fail"), ("mount_namespaces", "ok warn"), ("user_namespaces", "ok")],
+)
+def test_root_needs_a_namespace_only_to_cover_the_store(feature, levels):
+    program = "from mount.doctor.command import check_privileges as check; print(*(one.level for one in check()))"
+    command = [*seccomp.without(feature), sys.executable, "-c", program]
+    assert subprocess.check_output(command, cwd=REPO_ROOT, text=True).strip() == levels
 
 
 def test_doctor_does_not_judge_by_the_version(account):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import signal
 import struct
 import sys
 from typing import NamedTuple
@@ -48,6 +49,7 @@ FEATURES = {
     "memfd_create": (errno.ENOSYS, _call(319, 279)),
     "copy_file_range": (errno.ENOSYS, _call(326, 285)),
     "user_namespaces": (errno.ENOSPC, _call(272, 97), _argument(0, _HAS_BIT, 0x10000000)),
+    "mount_namespaces": (errno.EPERM, _call(272, 97), _argument(0, _HAS_BIT, 0x20000)),
     "mount": (errno.EACCES, _call(165, 40)),
     "new_mounts": (errno.EPERM, _call(165, 40), _argument(3, _HAS_BIT, 2)),  # with MS_NOSUID
 }
@@ -80,4 +82,5 @@ def remove(*features: str) -> None:
 
 if __name__ == "__main__":
     remove(*sys.argv[1].split(","))
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it
     os.execvp(sys.argv[2], sys.argv[2:])
