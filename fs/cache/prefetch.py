@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import trio
 
+from fs.cache.block_download import SLOW_S
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles
 from fs.cache.partial_file import RANGE_BYTES, PartialFile
@@ -26,10 +27,10 @@ from fs.types import ROOT_INO, Attr
 
 log = logging.getLogger("ckptfs.fetch")
 
-QUEUED_FACTOR, JITTER_S = (
-    1.5,
-    0.1,
-)  # a block that is this much slower than the fastest has waited in a queue
+# a block that is this much slower than the fastest has waited in a queue
+QUEUED_FACTOR, JITTER_S = 1.2, 0.15
+# The job cannot overtake a running request. So a slow source gets one more only after this many prompt answers.
+SLOW_STEP_BLOCKS = 8
 
 
 class FileRange(NamedTuple):
@@ -58,11 +59,15 @@ class RequestWindow:
         self.size = 1
         self._most = most
         self._fastest_s = math.inf
+        self._prompt_blocks = 0  # since the last change
 
     def note_block(self, took_s: float) -> None:
         self._fastest_s = min(self._fastest_s, took_s)
-        is_queued = took_s > self._fastest_s * QUEUED_FACTOR + JITTER_S
-        self.size = max(1, self.size - 1) if is_queued else min(self._most, self.size + 1)
+        self._prompt_blocks += 1
+        if took_s > self._fastest_s * QUEUED_FACTOR + JITTER_S:
+            self.size, self._prompt_blocks = max(1, self.size - 1), 0
+        elif took_s < SLOW_S or self._prompt_blocks >= SLOW_STEP_BLOCKS:
+            self.size, self._prompt_blocks = min(self._most, self.size + 1), 0
 
 
 class Prefetcher:

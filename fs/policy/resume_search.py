@@ -304,7 +304,7 @@ class ResumeSearch:
             listed = self._store.list(f"{MANIFESTS}series/").objects
             times = {each.key: each.modified_ns for each in listed if each.key.endswith(".json")}
             newest = max(times, key=times.__getitem__, default="")
-            if manifest := newest and read_record(self._store, newest, Manifest):
+            if newest and (manifest := read_record(self._store, newest, Manifest)):
                 self._lessons.learned = series_by_stem(manifest.rotated)
                 self._lessons.rewritten = set(manifest.rewritten)
                 for file in manifest.files:

@@ -55,7 +55,7 @@ def test_guess_evicts_nothing_and_is_dropped_first(tmp_path):
 @pytest.mark.parametrize(("full_at", "sizes"), [(1, {1, 2}), (100, {16})])
 def test_window_grows_only_while_the_link_has_room(full_at, sizes):
     window = RequestWindow(16)
-    for _ in range(50):
+    for _ in range(150):
         window.note_block(max(1, window.size / full_at))
     assert window.size in sizes
 
