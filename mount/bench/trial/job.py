@@ -67,7 +67,8 @@ class BenchJob:
             cause = "; ".join(said[-3:]) or "it was killed"
             raise CkptfsError(f"`ckptfs run` has failed (try `ckptfs doctor`): {cause}")
         if "error" in (answer := json.loads(line)):
-            raise CkptfsError(f"under `ckptfs run`: {answer['error']}")
+            no_mount = (said for said in self._lines() if "without a mount" in said)
+            raise CkptfsError(f"under `ckptfs run`: {next(no_mount, answer['error'])}")
         return answer["value"]
 
     def _lines(self) -> list[str]:

@@ -133,6 +133,14 @@ def test_jobs_in_the_directory_do_not_notice_it(account):
 
 
 @long
+def test_node_that_cannot_mount_gets_the_cause(account):
+    job = f"mount --bind /dev/null /dev/fuse; {BENCH} --rounds 1"
+    output = account.run("unshare -Urm $JOB", job, status=1)
+    assert "without a mount" in output and "because" in output
+    assert "verdict" not in output and os.listdir(account.store) == []
+
+
+@long
 def test_save_that_exceeds_the_ram_is_not_worth_it(account):
     line = f"CKPTFS_SIZE=64MiB {MAPPED_ROOT} ckptfs bench . --size-mib 80 --rounds 1; {LEFT}"
     output = account.run(line)
