@@ -74,10 +74,9 @@ class PlainStore(WithoutMount):
     def was_never_mounted(self) -> bool:
         """Returns whether only jobs that run directly on the directory have left records."""
         with contextlib.suppress(OSError):
-            names = os.listdir(self.path)
-            return all(
-                name.startswith(("bare.", "jobs-", "tmp", "meta", "probes")) for name in names
-            )
+            # a job that cannot mount first shows a start, and "." begins the draft of a note
+            kinds = "bare", "start.", ".", "jobs-", "tmp", "meta", "probes"
+            return all(name.startswith(kinds) for name in os.listdir(self.path))
         return False
 
     def why_behind(self, key: str) -> str:
