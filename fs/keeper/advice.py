@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 
+from fs.checkpoints.aside import original_key
 from fs.checkpoints.names import has_temporary, is_best
 from fs.checkpoints.records import SavedFile, too_many_files
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
@@ -121,7 +122,7 @@ class Advice:
         key = next((key for save in series.history.current.values() for key in save.written), "")
         if series.record.is_fixed or not key:
             return ""
-        rule = grouping.policy.rule_for(key)
+        rule = grouping.policy.rule_for(original_key(key))
         if grouping.place(key)[0].persist == rule.persist:
             return ""
         return (

@@ -42,6 +42,7 @@ from fs.checkpoints.records import (
     replace,
 )
 from fs.checkpoints.saves import SaveHistory
+from fs.checkpoints.succession import Succession
 from fs.keeper.writers import KnownWriters
 from fs.metadata import sidecars
 from fs.policy.grouping import Grouping
@@ -85,6 +86,7 @@ class KeptSeries:
     record: SeriesRecord
     history: SaveHistory
     stored: SeriesRecord | None = None
+    succession: Succession = field(default_factory=Succession)
     wakeup: Signal = field(default_factory=Signal)
     reviewed: Signal = field(default_factory=Signal)
     hurry: Signal = field(default_factory=Signal)  # a process or a recovery waits for a review
@@ -173,6 +175,7 @@ class SeriesBook:
         self.series: dict[str, KeptSeries] = {}
         self.writers = KnownWriters()
         self.notes = KeeperNotes()
+        self.torn: set[VersionId] = set()  # weights of undone saves that no program can load
         self.noted: dict[InodeNumber, bool] = {}
         self.wakeup = Signal()
         self.progress = Signal()
@@ -190,7 +193,7 @@ class SeriesBook:
     def close(self) -> None:
         """Forgets everything: another node keeps the series now."""
         self.is_open = self.has_followed = False
-        for table in (self.series, self.noted, self._kept, self._watching):
+        for table in (self.series, self.noted, self.torn, self._kept, self._watching):
             table.clear()
         self.writers.take_over(KnownWriters())
 
@@ -351,14 +354,18 @@ class SeriesBook:
         series.spared.add(version[0])
         return True
 
+    def named(self, name: str) -> KeptSeries | None:
+        """Returns a series, or the one that it was joined to."""
+        return self.series.get(self.notes.joined.get(name, name))
+
     def target_of(self, name: str) -> WholeSave | None:
         """Returns the checkpoint of a series that is being uploaded."""
-        series = self.series.get(self.notes.joined.get(name, name))
+        series = self.named(name)
         return None if series is None else series.record.store.target
 
     def is_complete(self, name: str, label: str) -> bool:
         """Returns whether a checkpoint of the series *name* is complete."""
-        series = self.series.get(self.notes.joined.get(name, name))
+        series = self.named(name)
         save = None if series is None else series.history.current.get(label)
         return save is not None and save.is_complete
 

@@ -63,6 +63,7 @@ class SeriesReader:
                 if place.group is not None:
                     groups[place.label] = place.group
                     listings[place.label].numbers = place.group.numbers
+        existing = dict(listings)
         wanted = _newest(series, listings, is_recovery=is_recovery)
         for label in listings.keys() - wanted:
             del listings[label]
@@ -84,6 +85,7 @@ class SeriesReader:
                 if each.text
                 and mentions(each.key, each.text.decode(errors="replace"), groups[label])
             ]
+        series.succession.observe(existing)
         self._add_writers(series, listings)
         if (fixed := listings.get("")) is not None:
             fixed.replaced_ns = self._book.writers.replaced_ns(fixed.files)

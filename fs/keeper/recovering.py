@@ -541,10 +541,38 @@ class Recoverer:
                 if (now := self._names.find(file.key))
                 and (now.version, now.mtime_ns) != (file.version, file.mtime_ns)
             ]
+            self._note_torn(series)
             await self._names.restore(plan, self._site.create)
             self._start_from(series, plan)
             await self._reviewer.commit(series)
         return self._report(series, plan, replaced)
+
+    def _note_torn(self, series: KeptSeries) -> None:
+        """Notes the usual weights of the last save, if one of them is truncated or lost. An export is not usual."""
+        history, book = series.history, self._book
+        book.torn = {version for version in book.torn if self._names.names_of(version[0])}
+        save = history.saves[-1] if history.saves else None
+        if save is None or (before := history.predecessor_of(save)) is None:
+            return
+        usual = {history.name_of(file.key) for file in before.data()}
+        weights = [file for file in save.data() if history.name_of(file.key) in usual]
+        verdicts = filter(None, (series.verdicts.get(file.id) for file in weights))
+        is_truncated = any(verdict.is_proof for verdict in verdicts)
+        # a file that was open on a lost node has no version, so only the record of writers shows it
+        was_open = any(
+            write.is_open
+            and write.began_ns > before.last_ns
+            and history.name_of(write.key) in usual
+            and (place := book.locate(write.key))
+            and place.label == save.label
+            and write.key not in save.written
+            for ending in series.deaths
+            if ending.inos is None
+            for writer in book.writers.of_arena(ending.arena)
+            for write in writer.writes
+        )
+        if is_truncated or was_open or any(map(self._reviewer.is_lost, weights)):
+            book.torn.update(file.id for file in weights)
 
     def _require_directories(self, series: KeptSeries, plan: Restoration) -> None:
         """Gives up a plan if a user has removed its run since."""

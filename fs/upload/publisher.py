@@ -367,6 +367,8 @@ class Publisher:
         """Returns which differences must wait, and why."""
         held = self._held_by_pointers(unit, changes)
         now_ns = self.transfer.now_ns()
+        for pointer in [found for found in changes.values() if found.new_names]:
+            self.schedule.take_named(pointer, now_ns)
         async for found in in_slices(changes.values()):
             decision = self.schedule.decide(found, now_ns)
             if found.new is not None and (reason := self.transfer.caller.refusal(found.key)):

@@ -22,6 +22,7 @@ import trio
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.records import may_hold_weights
 from fs.errors import FsError
+from fs.keeper.book import KeptSeries
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
@@ -187,7 +188,7 @@ class Round(Staging):
     async def _wait_for_cut(self) -> CutChoice | None:
         """Sends the parts of closed files until the differences are a cut. None: other work comes first."""
         publisher, unit = self._publisher, self._unit
-        schedule, sending = publisher.schedule, None
+        schedule, sending, reviewed = publisher.schedule, None, set[KeptSeries]()
         had_displaced = self._has_displaced()
         schedule.uncut.add(unit)
         try:
@@ -196,8 +197,12 @@ class Round(Staging):
                 await publisher.differences.update()
                 is_joined = publisher.scopes.widen(unit)
                 schedule.review(self._transfer.now_ns())
-                if not schedule.has_memory_pressure:
-                    schedule.choose_backlog(unit, self._transfer.now_ns())
+                if outdated := schedule.choose_backlog(unit, self._transfer.now_ns()) - reviewed:
+                    reviewed |= outdated
+                    publisher.safe.review_outdated()
+                    with trio.move_on_after(LOOK_S):  # a cut would take the target along
+                        await publisher.keeper.until_current(outdated)
+                    continue
                 if schedule.book.restoring or (
                     sending and (self._unsure() or self._has_displaced() != had_displaced)
                 ):

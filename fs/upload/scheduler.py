@@ -1,7 +1,8 @@
 """Decides, according to the rules, which differences are uploaded now.
 
 Invariants:
-- A checkpoint is uploaded as a whole or not at all, the newest one first.
+- A checkpoint is uploaded as a whole or not at all, the newest one first. A delta goes with its chain
+  (fs.checkpoints.succession).
 - The next checkpoint waits for the keeper's target (fs.keeper), also if the job has deleted that.
 - Files that a user asks for are uploaded whatever the rules say.
 """
@@ -16,7 +17,7 @@ from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import has_temporary, is_log, is_staged
 from fs.checkpoints.pointers import is_tracker
-from fs.keeper.book import SeriesBook
+from fs.keeper.book import KeptSeries, SeriesBook
 from fs.metadata.database import Index
 from fs.metadata.logs import upload_interval_ns
 from fs.metadata.object_table import ObjectTable
@@ -24,9 +25,10 @@ from fs.metadata.paths import ObjectKeys, paths_above
 from fs.policy.grouping import Grouping
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.rules import NumberedRule, PersistMode, Policy
-from fs.policy.series import UPLOAD, UploadAction, UploadDecision
+from fs.policy.series import QUEUED, UPLOAD, UploadAction, UploadDecision
 from fs.policy.series_table import SeriesTable
 from fs.posix.overrides import Overrides
+from fs.types import Attr
 from fs.upload.differences import Difference, Differences
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
@@ -36,6 +38,7 @@ MAX_BACKLOG = 2
 NOTE_BYTES = 1024
 TEMPORARY_NS = 600 * 10**9  # how long a file with a temporary name waits for its final one
 BEING_REMOVED = UploadDecision(UploadAction.HOLD, "its checkpoint is being removed")
+TORN = UploadDecision(UploadAction.SKIP, "its save is incomplete, and was undone")
 KEPT = UploadDecision(UploadAction.HOLD, "it is retained, or part of the last safe checkpoint")
 
 
@@ -76,6 +79,8 @@ class Schedule:
         self._rules: dict[str, str] = {}  # by series: a key, whose rule applies
         self.uncut: set[str] = set()  # units whose rounds wait for a cut
         self.uploading: set[str] = set()  # checkpoints in a running round
+        # checkpoints that wait for a newer one, each with a key of its series
+        self._passed: dict[str, str] = {}
         self._blocked: set[str] = set()  # chosen, but a pointer or a writer prevents their upload
 
     # checkpoints
@@ -122,22 +127,64 @@ class Schedule:
             self._rules[group.series] = key
             self._series.save(group.series)
 
-    def choose_backlog(self, unit: str, now_ns: int) -> None:
-        """Chooses all checkpoints that wait only for their turn, so that a cut leaves none out.
+    def choose_backlog(self, unit: str, now_ns: int) -> set[KeptSeries]:
+        """Decides which of the checkpoints that wait only for their turn go with the next cut of a unit.
 
-        With a long backlog the newest still goes first: each cut would take longer than the one before. That is
-        not so if they are synced, and a later note of progress may rely on all of them.
+        Returns the series whose target is passed over. Their next review chooses the newer one.
         """
-        for name, key in self._rules.items():
+        unit_of, outdated = self.differences.unit_of, set()
+        self._passed = {name: key for name, key in self._passed.items() if unit_of(key) != unit}
+        for name, key in () if self.has_memory_pressure else self._rules.items():
             is_always = self.policy.rule_for(key).persist.mode is PersistMode.ALWAYS
-            if is_always and self.differences.unit_of(key) == unit:
-                series = self._series.get(name)
-                waiting = [seen.name for seen in series.groups if self._is_busy(seen.name)]
-                takes_all = len(waiting) <= MAX_BACKLOG or self._has_note_after(unit, waiting)
-                for checkpoint in waiting if takes_all else ():
-                    if series.choose(checkpoint, now_ns):
-                        with self._index.transaction():
-                            self._series.save(name)
+            if not is_always or unit_of(key) != unit:
+                continue
+            series, kept = self._series.get(name), self.book.named(name)
+            waiting = [seen.name for seen in series.groups if self._is_busy(seen.name)]
+            taken, passed = self._divide_backlog(unit, waiting, kept)
+            self._passed |= dict.fromkeys(passed, key)
+            if [checkpoint for checkpoint in taken if series.choose(checkpoint, now_ns)]:
+                with self._index.transaction():
+                    self._series.save(name)
+            target = self.book.target_of(name)
+            if kept and target and target.label in map(_label_of, passed):
+                outdated.add(kept)
+        return outdated
+
+    def _divide_backlog(
+        self, unit: str, waiting: list[str], kept: KeptSeries | None
+    ) -> tuple[list[str], list[str]]:
+        """Returns the checkpoints that a cut takes, and those that it passes over even if they are chosen."""
+        if len(waiting) < 2 or self._has_note_after(unit, waiting):
+            return waiting, []  # progress.json may count all that were synced before it
+        chain, replaced = set[str](), set[str]()
+        if kept is not None:
+            complete = {label for label, save in kept.history.current.items() if save.is_complete}
+            chain = kept.succession.chain(complete)
+            if not (self.awaited or self.differences.retention.is_used):  # a user wants each one
+                replaced = kept.succession.replaced(complete) - self._begun_in_store(kept)
+        passed = [name for name in waiting if _label_of(name) in replaced]
+        successors = waiting[waiting.index(passed[-1]) + 1 :] if passed else []
+        if not (successors and self._is_uploadable(successors[0])):
+            passed = []  # the store has their successor, or cannot get it
+        rest = [name for name in waiting if name not in passed]
+        if len(rest) <= MAX_BACKLOG:
+            return rest, passed
+        # With all of a long backlog, each cut would take longer than the one before. `review` chooses the newest.
+        return [name for name in rest if _label_of(name) in chain], []
+
+    def _begun_in_store(self, kept: KeptSeries) -> set[str]:
+        saves = kept.history.current.values()
+        return {one.label for one in saves if any(map(self._objects.get, one.listing.files))}
+
+    def take_named(self, pointer: Difference, now_ns: int) -> None:
+        """Lets the checkpoints that a pointer names go with it after all, as step_8 does with `best`."""
+        for path in pointer.new_names if self._passed else ():
+            for key in path, path + "/":
+                group = self.place(key)[1]
+                if group and group.name != pointer.checkpoint and group.name in self._passed:
+                    del self._passed[group.name]
+                    with self._index.transaction():
+                        self.choose(key, now_ns)
 
     def _has_note_after(self, unit: str, checkpoints: list[str]) -> bool:
         changes, names = self.differences.units.get(unit, {}), set(checkpoints)
@@ -157,7 +204,7 @@ class Schedule:
         chosen = {seen.name for seen in series.groups if seen.chosen}
 
         def is_busy(checkpoint: str) -> bool:
-            is_target = target is not None and checkpoint.rpartition("/")[2] == target.label
+            is_target = target is not None and _label_of(checkpoint) == target.label
             return self._is_uploadable(checkpoint) or (is_target and checkpoint in chosen)
 
         changed = series.forget_deleted(self._is_busy)
@@ -166,7 +213,7 @@ class Schedule:
             now_ns,
             retry_now=self.draining,
             is_busy=is_busy,
-            is_whole=lambda checkpoint: self.book.is_complete(name, checkpoint.rpartition("/")[2]),
+            is_whole=lambda checkpoint: self.book.is_complete(name, _label_of(checkpoint)),
         )
         if self.has_memory_pressure and not any(
             seen.chosen and self._is_uploadable(seen.name) for seen in series.groups
@@ -228,6 +275,8 @@ class Schedule:
             return UploadDecision(UploadAction.SKIP, f"{numbered.label()}: not uploaded")
         if not found.has_new_contents or self._has_stored_copy(found):
             return UPLOAD
+        if self._is_torn(found.key, found.new.attr):
+            return TORN
         if group is None:
             return self._decide_file(found, numbered, now_ns)
         if found.checkpoint != group.name:
@@ -237,7 +286,16 @@ class Schedule:
             numbered.persist.mode is PersistMode.ALWAYS and series.find(group.name) is None
         ):
             self.differences.saved.append(found.key)  # the rules have changed
+        if group.name in self._passed:
+            return QUEUED
         return series.decide(numbered, group.name, now_ns)
+
+    def _is_torn(self, key: str, attr: Attr) -> bool:
+        """Returns whether a job leaves out weights that were set aside. Their upload would delay its restart."""
+        if not (self.differences.is_one_unit and is_aside(key)) or self.has_memory_pressure:
+            return False
+        is_awaited = any(path in self.awaited for path in paths_above(key))
+        return not is_awaited and self._index.version_id(attr.ino, attr.version) in self.book.torn
 
     def is_excluded(self, key: str, ino: int) -> bool:
         """Returns whether a file is never uploaded."""
@@ -338,3 +396,7 @@ class Schedule:
         return any(
             self.policy.rule_for(key).rule.fsync == "durable" for key in self._paths.keys(ino)
         )
+
+
+def _label_of(checkpoint: str) -> str:
+    return checkpoint.rpartition("/")[2]

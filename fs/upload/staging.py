@@ -483,6 +483,10 @@ class Staging:
         found = publisher.differences.at(key)
         if found is None or found.new is None or key in self._snapshot or not self._is_large(found):
             return
+        number = transfer.index.node_ids.ino(found.new.attr.ino)
+        write = publisher.schedule.book.writers.last_write(number)
+        if write is not None and write.is_open and write.size:
+            return  # the death of its writer has closed it, so a recovery may move it
         is_due = publisher.schedule.decide(found, transfer.now_ns()).action is UploadAction.UPLOAD
         if not is_due or transfer.caller.refusal(key) or self._pin(key, found.new.attr) is not None:
             return

@@ -369,9 +369,12 @@ def apply_changes(fd: int, before: Meta, meta: Meta) -> None:
         permissions.set_mode(fd, new.mode)
 
 
-def write_all(fd: int, body: BodyReader, offset: int) -> None:
-    """Writes a body to a file, starting at *offset*. Raises OSError, TransferDamaged."""
+def write_all(
+    fd: int, body: BodyReader, offset: int, check: Callable[[], None] = lambda: None
+) -> None:
+    """Writes a body to a file from *offset* on, with a *check* before each piece. Raises OSError, TransferDamaged."""
     while piece := body.read():
+        check()
         view = memoryview(piece)
         while len(view):
             count = os.pwrite(fd, view, offset)
