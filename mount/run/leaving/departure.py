@@ -7,25 +7,28 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
-from mount.console.output import say_error, say_some, say_warnings
+from mount.console.output import count_text, say_error, say_some, say_warnings
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.calls import ask_within
 from mount.protocol.client import CLIENT_S
-from mount.protocol.requests import JobEndRequest
+from mount.protocol.requests import JobEndRequest, UnsavedRequest
 from mount.run.leaving.early_exit import EarlyExit
+from mount.run.meeting.meeting import listed
 from mount.run.mounting.job_mount import JobMount
 from mount.run.node.kill_daemons import halt
 from mount.run.output import summary
 from mount.run.output.relay import Relay
 from mount.run.running import CommandEnd
 from mount.run.team.team import Team
-from mount.run.uploading.drain import UploadResult
+from mount.run.uploading.drain import DRAIN_S, UploadResult
 from mount.system.exit_status import EXIT_NOT_DURABLE
 
 
@@ -53,18 +56,22 @@ class JobDeparture:
         """Leaves with all other nodes. *keeps*: the files stay in RAM for the next start."""
         mount, team, began_ns = self._mount, self._team, self._command.began_ns
         problem, left = upload
+        speaks, stored = team.speaks, None
+        if speaks and mount.uploads:  # all nodes wait for this search, so it begins first
+            stored = ThreadPoolExecutor(1).submit(
+                summary.stored_line, mount.run, mount.settings, began_ns, is_uploaded=not problem
+            )
         self._relay.finish(has_failed=bool(problem), is_uploaded=not problem)
         if problem:
             self._say_problem(problem, left)
         status = EXIT_NOT_DURABLE if problem else self._report_conflicts()
-        speaks = team.speaks
         costs = last_line(mount.run, mount.settings, began_ns) if speaks and not problem else ""
-        if speaks and is_unwritten and not problem:
+        if speaks and is_unwritten and not (problem or self._command.status):
             say_error(summary.unwritten_line(mount.run, self._options.directory))
-        if speaks and mount.uploads:
-            say_error(
-                summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=not problem)
-            )
+        if stored is not None:
+            if not (problem or keeps):
+                self._report_torn()
+            say_error(stored.result())
         if speaks and keeps and not problem:
             say_error(summary.restart_line(mount.run, team.upload_command()))
         is_only_open = bool(left) and all(report.state == "writing" for report in left)
@@ -75,6 +82,13 @@ class JobDeparture:
         if costs:
             say_error(costs)
         return status
+
+    def without_nodes(self, silent: set[str], *, keeps: bool) -> int:
+        """Leaves with the nodes that answer. The store has all files (mount.run.leaving.silent_nodes)."""
+        if self._team.speaks:
+            nodes = listed("node", sorted(silent))
+            say_error(f"warning: ending without {nodes}: unreachable since SIGTERM")
+        return self.after_upload(UploadResult(), keeps=keeps, is_unwritten=False)
 
     def for_restart(self, *, is_intact: bool) -> int:
         """Leaves the upload to the next start. *is_intact*: see Team.is_intact."""
@@ -97,6 +111,7 @@ class JobDeparture:
         elif is_restarting:
             say_error(summary.restart_line(mount.run, self._team.upload_command()))
         elif mount.uploads:
+            self._report_torn()
             began_ns = self._command.began_ns
             say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=False))
         status = self._report_conflicts()
@@ -124,6 +139,14 @@ class JobDeparture:
         place = self._mount.settings.durable or self._mount.path
         say_error(f"{place}: {problem}; {self._team.fate_of_files()}")
         say_some([unsaved_line(report) for report in left])
+
+    def _report_torn(self) -> None:
+        """Says which files of undone saves the store does not get."""
+        with contextlib.suppress(CkptfsError):
+            answer = ask_within(self._mount.run, UnsavedRequest(ASIDE.encode()), DRAIN_S)
+            if torn := [one for one in answer.unsaved if one.state == "skipped" and one.size_bytes]:
+                files = "over " * bool(answer.next_cookie) + count_text(len(torn), "file")
+                say_error(f"not uploading {files} of an incomplete save, such as {torn[0].key}")
 
     def _report_conflicts(self) -> int:
         """Names the databases that lack commits of this start, or may have failed its command. Returns the status."""

@@ -9,6 +9,7 @@ from mount.run.claiming.presence import StartPresence
 from mount.run.leaving.departure import JobDeparture
 from mount.run.leaving.early_exit import EarlyExit
 from mount.run.leaving.restart_follows import RestartRule
+from mount.run.leaving.silent_nodes import SilentNodes
 from mount.run.meeting.meeting import Stage
 from mount.run.mounting.job_mount import JobMount
 from mount.run.output import summary
@@ -50,12 +51,18 @@ def await_other_commands(
 ) -> int | None:
     """Returns None when all have ended, or the exit status if this node has left before. *kills*: they get SIGTERM."""
     early = EarlyExit(mount, team) if ended.status else None
+    silent = SilentNodes(mount, team, restart)
     with contextlib.ExitStack() as stack:
         for running in team.waiting(Stage.ENDED):
             is_signalled = kills or restart.is_signalled()
             is_restarting = restart.applies_here()
             if not (ended.status or team.has_outlived_step()):
                 continue
+            if ended.status and mount.uploads and not is_restarting and silent.are_all(running):
+                if silent.can_stay_behind(running) and not team.is_dropped:
+                    team.gone |= running
+                    return leave.without_nodes(running, keeps=restart.keeps_ram())
+                continue  # an early exit would take longer than the verdict
             if early is None:  # its time limits begin at the end of the step
                 early = EarlyExit(mount, team, writers_s=drain.WRITERS_S + drain.MONITORS_S)
                 stack.enter_context(stray_writers.ended_after(mount.run, drain.WRITERS_S))

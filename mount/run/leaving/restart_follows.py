@@ -26,13 +26,13 @@ class RestartRule:
         self._team = team
         self._may_restart = is_wanted and mount.uploads
         self._has_failed = bool(ended.status)
-        self._signalled_s = ended.signalled_s
+        self._signalled_s = time.monotonic() if processes.take_signal() else ended.signalled_s
 
     def applies_here(self) -> bool:
         """Returns whether this node may leave the upload to the next start."""
         if not (self._may_restart and self._has_failed):
             return False
-        if (age_s := self._signal_age_s()) > NOTICE_S:
+        if (age_s := self.signal_age_s()) > NOTICE_S:
             return True
         team, within_s = self._team, age_s + LAUNCHER_S
         times = map(int, filter(str.isdecimal, team.meeting.posted(TASK_LEFT)))
@@ -52,9 +52,10 @@ class RestartRule:
 
     def is_signalled(self) -> bool:
         """Returns whether a signal has announced the end of the job."""
-        return self._signal_age_s() < NOTICE_S
+        return self.signal_age_s() < NOTICE_S
 
-    def _signal_age_s(self) -> float:
+    def signal_age_s(self) -> float:
+        """Returns the time since the last signal; infinite without one."""
         if processes.take_signal():
             self._signalled_s = time.monotonic()
         return time.monotonic() - self._signalled_s

@@ -90,6 +90,10 @@ class Team:
         """Notes that a command has failed here. A silent node is its likely cause."""
         self._peers.give_up_silent()
 
+    def unreachable(self, nodes: set[str], timeout_s: float) -> set[str]:
+        """Returns those of some nodes whose port takes no connection."""
+        return self._peers.silent(nodes, timeout_s)
+
     def note_signal(self) -> None:
         """Tells the others that this node's command may be making its last save. Does not wait for the store."""
         if not self._is_signalled:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import signal
 import threading
@@ -45,6 +46,8 @@ class UploadResult(NamedTuple):
 def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult:
     """Uploads the files of a job whose commands have ended."""
     try:
+        if team.speaks:  # for its last lines; this is slow, and the upload goes on meanwhile
+            importlib.import_module("mount.cli.checkpoints.run_status")
         team.begin_upload()
         if left := upload_rest(run, timeout_s, team):
             return UploadResult(f"{count_text(len(left), 'change', 'is')} not uploaded", left)

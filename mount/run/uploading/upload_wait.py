@@ -25,7 +25,7 @@ from mount.run.scheduler.allocation import time_limit_s
 from mount.run.uploading.upload_forecast import UploadForecast
 from mount.system.run_dir import RunDir
 
-LOOK_S, LINE_S = 2.0, 30.0
+LOOK_S, FIRST_LINE_S, LINE_S = 2.0, 8.0, 30.0
 TITLE = "last upload"
 NO_QUORUM = "the job's etcd has lost its quorum"
 
@@ -121,7 +121,7 @@ class UploadWait:
         self._forecast = UploadForecast(time_limit_s(os.environ))
         self._uploads: dict[str, Any] | None = None
         self._silent = ""  # the part that did not answer at the last look
-        self._is_interrupted = self._is_copying = False
+        self._is_interrupted = self._is_copying = self._has_spoken = False
         self._copied_bytes = 0
         self.standstill = Standstill()
         self._stuck_limit_s = 0.0
@@ -201,11 +201,12 @@ class UploadWait:
         elif self._uploads is not None and _is_refused(self._uploads):
             left = duration_text(self._stuck_limit_s - self.standstill.stuck_s)
             parts.append(f"the store refuses; giving up in {left}")
+        pause_s = FIRST_LINE_S if forecast.left_bytes and not self._has_spoken else LINE_S
         if self._bar is not None and self._bar.is_shown:
             self._bar.fill(forecast.done_bytes, forecast.done_bytes + forecast.left_bytes)
             self._bar.show("; ".join(parts))
-        elif self._looked_s - self._said_s >= LINE_S:
-            self._said_s = self._looked_s
+        elif self._looked_s - self._said_s >= pause_s:
+            self._said_s, self._has_spoken = self._looked_s, True
             say_error(f"{TITLE}: {'; '.join(parts)}")
 
 

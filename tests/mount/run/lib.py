@@ -19,7 +19,7 @@ from tests.support.walking import paths_below
 def without_routine(output: str) -> str:
     """Removes the lines with which each job starts and ends, and the notices that a node waits."""
     routine = "serving|(warm|cold) start:|waiting for|newest stored|(warning: )?nothing was written|so far,"
-    return re.sub(rf"ckptfs: ({routine}) .*\n", "", output)
+    return re.sub(rf"ckptfs: ({routine}|last upload:) .*\n", "", output)
 
 
 class Task:

@@ -104,9 +104,10 @@ def slow(site):
 def test_slow_upload_shows_its_progress_and_the_time_limit(site, slow):
     task = site.start(LARGE_SAVE, SLURM_JOB_END_TIME=int(time.time()) + 50)
     task.until_printed("time limit")
-    task.until_printed("last upload: ")
+    progress = r"last upload: .* MiB left in 1 change, .*iB/s, about \d"
+    wait_until(lambda: re.search(progress, task.whole_output), "a line with the speed")
     slow.limit(math.inf)
-    assert re.search(r"last upload: .* MiB left in 1 change, .*iB/s, about \d", task.succeeds())
+    task.succeeds()
     assert (site.store / "final.pt").stat().st_size == 40 * MIB
 
 
