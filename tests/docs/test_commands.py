@@ -136,7 +136,7 @@ def test_the_chart_reads_each_system_from_the_race() -> None:
     panels = make_chart.read_panels((REPO_ROOT / "docs/benchmarks.md").read_text())
     assert list(panels) == list(make_chart.PANELS)
     for row in panels.values():
-        assert tuple(row) == make_chart.SYSTEMS
+        assert row.keys() >= {"ckptfs", "rclone"}  # JuiceFS is measured only where it is installed
         assert all(len(seconds) in (1, 3) for seconds in row.values())
 
 
