@@ -6,12 +6,14 @@
 Invariants:
 - No command starts unless all nodes consent. A node that refuses leaves the meeting, which ends the others.
 - The step has its turn meanwhile (mount.run.claiming.entry), so no other start mounts.
-- No RAM is given up. To a later start, this job is a program that has changed the directory.
+- No RAM is freed. To a later start, this job is a program that has changed the directory. The store gets a new owner
+  only to complete an interrupted upload.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 from collections.abc import Collection
 from functools import partial
@@ -94,5 +96,5 @@ def _follow_last_owner(mount: JobMount, directory: Path, own_places: Collection[
     with contextlib.suppress(PermissionError):
         DirectoryBoard(store.path).remove(PULSE)
     if store.intents and all(store.intents):  # it was killed between the renames of one save
-        with claimed(store, store.job._replace(looked_ns=0)):
-            pass
+        with contextlib.redirect_stderr(io.StringIO()) as log, claimed(store, store.job):
+            opening.warn(line.removeprefix("warning: ") for line in log.getvalue().splitlines())

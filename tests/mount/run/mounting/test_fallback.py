@@ -6,6 +6,9 @@ import signal
 
 import pytest
 
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.intents import INTENTS, Intent, NameChange
+from fs.storage.manifests import write_record
 from tests.mount.run.claiming.test_other_jobs import WHERE, finish, has_mount
 from tests.mount.run.meeting.test_launchers import LOOPBACK
 from tests.support.waiting import wait_until
@@ -76,3 +79,15 @@ def test_all_jobs_of_an_array_run_where_none_can_mount(site):
         start(site, "a", can_mount=False, script=script, SLURM_JOB_ID=job)
     assert not has_mount(site.tasks)
     finish(site, *site.tasks)
+
+
+def test_interrupted_upload_is_completed_before_the_command(site):
+    start(site, "a", script="true").succeeds()
+    store, meta = DirectoryStore(str(site.store)), {"ckptfs-generation": "1"}
+    changes = tuple(NameChange(f"step_1/{name}", "", meta, b"1") for name in ("model", "optim"))
+    store.put(changes[0].key, b"1", meta)
+    write_record(store, f"{INTENTS}1.json", Intent(1, (), changes, is_whole=True))
+    script = 'cd "$CKPTFS_DIR"; ckptfs wait step_1; ls step_1'
+    first, *lines = start(site, "b", can_mount=False, script=script).succeeds().splitlines()
+    assert "running directly" in first and {"model", "optim"} <= {*lines}
+    assert site.is_released()
