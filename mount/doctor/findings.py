@@ -17,6 +17,7 @@ import msgspec
 
 from mount.console.output import size_text
 from mount.system import memory
+from mount.system.arena import ETCD_START_BYTES, MIN_FREE_BYTES
 from mount.system.features import Obstacle
 
 DEFAULT_SHARE = 2  # by default an arena may use half of the memory
@@ -180,11 +181,16 @@ def judge_job_memory(
     """Judges the memory of `ckptfs run` without root, which takes only what is free, in the directory *tmpfs*."""
     wanted_bytes = min(limit_bytes // DEFAULT_SHARE, available_bytes)
     found = f"{size_text(available_bytes)} available of {size_text(limit_bytes)}"
-    if tmpfs_free_bytes < wanted_bytes // 2:
+    cluster_bytes = MIN_FREE_BYTES + ETCD_START_BYTES
+    if tmpfs_free_bytes < max(wanted_bytes // 2, cluster_bytes):
         found += (
             f", but files can use only the {size_text(tmpfs_free_bytes)} that are free in {tmpfs}"
         )
         advice = "free or enlarge it (Docker: --shm-size), or set CKPTFS_RUN_DIR to a larger tmpfs"
+        if tmpfs_free_bytes < MIN_FREE_BYTES:
+            return fail("memory", f"{found}; a mount needs {size_text(MIN_FREE_BYTES)}", advice)
+        if tmpfs_free_bytes < cluster_bytes:
+            found += f"; a job on several nodes needs {size_text(cluster_bytes)} to mount"
         return warn("memory", found, advice)
     room = size_text(min(wanted_bytes, tmpfs_free_bytes))
     return ok("memory", f"{found}; files may use {room} by default")

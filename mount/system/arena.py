@@ -20,6 +20,7 @@ from mount.system.quota import user_space
 INDEX_DIVISOR = 32  # the index gets 1/32 of the arena's size; an empty tmpfs uses no memory
 INDEX_MIN_BYTES = 256 << 20
 MIN_FREE_BYTES = 12 << 20  # for a new index without a tmpfs of its own
+ETCD_START_BYTES = 128_000_000  # etcd allocates two segments of its log at once
 # With pages of 64 KiB, a huge page has 512 MiB. One byte in a sparse file would take that much, and hide its holes.
 WANTS_HUGE_PAGES = PAGESIZE == 4096
 _NAMES = ("arena", "index")

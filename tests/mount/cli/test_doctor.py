@@ -97,6 +97,12 @@ def test_user_is_warned_only_of_what_a_job_lacks():
     assert level(doctor_rules.judge_job_memory(24 * GIB, 8 * GIB, "/dev/shm", 64 << 20)) == "warn"
 
 
+@pytest.mark.parametrize(("free_mib", "expected"), [(0, "fail"), (64, "warn"), (256, "warn")])
+def test_small_tmpfs_says_which_jobs_cannot_mount(free_mib, expected):
+    finding = doctor_rules.judge_job_memory(24 * GIB, 8 * GIB, "/dev/shm", free_mib << 20)
+    assert (level(finding), "several nodes" in finding.found) == (expected, free_mib == 64)
+
+
 def test_verdict_names_the_worst_findings():
     findings = [doctor_rules.ok("kernel", "new")]
     assert doctor_rules.verdict_of(findings).startswith("ckptfs works here; ")
