@@ -97,9 +97,8 @@ class ResumeSearch:
         self._is_shown = is_shown
         self._before_call = before_call
         self._lessons = Lessons()
-        self._recorded: set[str] = (
-            set()
-        )  # the files of the newest manifest, and all directories above them
+        # the files of the newest manifest, and all directories above them
+        self._recorded: set[str] = set()
         self._dealt: tuple[str, ...] = ()  # directories that only this node reads
         self._listings: dict[str, list[str]] = {}
         self._stats: dict[str, tuple[int, int]] = {}
@@ -169,9 +168,8 @@ class ResumeSearch:
         keys = [key for saved_ns, alike in times if saved_ns >= since_ns for key in alike]
         save = self._whole_save(keys, beside=files)
         if save is not None and all(map(may_be_export, keys)):
-            return save._replace(
-                saved_ns=save.saved_ns - SAME_SAVE_NS
-            )  # its checkpoint came just before
+            # its checkpoint came just before
+            return save._replace(saved_ns=save.saved_ns - SAME_SAVE_NS)
         return save
 
     def _numbered_saves(
