@@ -19,10 +19,12 @@ from fs.cache.hedged_request import CHECK_S
 from fs.cache.partial_file import IDLE_FILES_KEPT
 from fs.cache.prefetch import FileRange, Prefetcher, part_of
 from fs.checkpoints.names import is_log
+from fs.checkpoints.shares import is_state
 from fs.errors import CkptfsError, FsError
 from fs.policy.resume_search import LARGE_BYTES, ResumeSearch, StoredSave
 from fs.threads import for_each, run_in_thread
 from fs.types import Attr
+from fs.upload.save_pause import is_named_like_save
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.protocol.answers import Answer
@@ -153,11 +155,12 @@ class StartPrefetch:
             await trio.sleep(CHECK_S)
 
     def _has_saved(self) -> bool:
-        """Returns whether the job writes a large file that is no log, or has done so since the last call."""
+        """Returns whether the job writes a large file of a save, or has done so since the last call."""
         core = self._core
         written = {*core.open_files.writing_inodes(), *core.activity.last_saved}
         core.activity.last_saved.clear()
         large = (
             ino for ino in written if core.open_files.arena.allocated_bytes(ino) >= LARGE_BYTES
         )
-        return not all(is_log(key) for ino in large for key in core.paths.current_keys(ino))
+        keys = (key for ino in large for key in core.paths.current_keys(ino) if not is_log(key))
+        return any(is_named_like_save(key) or is_state(key) for key in keys)

@@ -123,7 +123,7 @@ def test_save_takes_the_ram_of_an_unused_checkpoint(site, store):
 def test_reads_and_saves_of_one_node_hold_back_all(site, store):
     bare(store.path, "truncate -s 2M $(seq -f %g.data 48); truncate -s 1G rank_0.pt rank_1.pt")
     store.limit(8)
-    script = "cat *.data > /dev/null; fill 2 new.data; await end"
+    script = "cat *.data > /dev/null; fill 2 new.pt; await end"
     tasks = start(site, {"a": "await end", "b": script})
     wait_until(lambda: store.read_bytes, "the start of the prefetch")
     site.flag("go")
@@ -131,6 +131,19 @@ def test_reads_and_saves_of_one_node_hold_back_all(site, store):
         assert mib <= 40 and outcome == "the job no longer needs the rest"
     site.flag("end")
     finish(site, tasks)
+
+
+@long
+def test_outputs_of_the_initialisation_do_not_end_the_prefetch(site, store):
+    bare(store.path, "truncate -s 64M last.ckpt")
+    store.limit(1)
+    site.flag("go")
+    (task,) = start(site, {"a": "fill 2 tokenizer.json; fill 2 model.log; echo ready; await end"})
+    task.until_printed("ready")
+    store.limit(100)
+    assert prefetched(task) == (64, "last.ckpt", "done")
+    site.flag("end")
+    task.succeeds()
 
 
 @long
