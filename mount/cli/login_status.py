@@ -99,7 +99,8 @@ def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> Non
     job, stored = store.job, "no complete save"
     if save := status.in_store:
         stored = f"{save.title}, {age_text(save.saved_ns)} ago, {size_text(status.size_bytes)}"
-    text = job.describe()
+    is_bare = job.state == "unknown" and store.was_never_mounted()
+    text = "no job has had a mount here" if is_bare else job.describe()
     if has_direct_job(store.root):
         text = (
             f"{text}; " * (job.state not in ("ended", "unknown"))
@@ -107,7 +108,7 @@ def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> Non
         )
     say_wrapped(f"{path}: {text}", "" if job.state in ("running", "ended") else "yellow")
     say_wrapped(f"in the store     {stored}")
-    if job.state != "ended":
+    if job.state != "ended" and not is_bare:
         say_wrapped(f"pending uploads  {_pending_text(job, key)}")
     if job.pulse and job.may_lack_saves(key):
         say_wrapped(JOB_RAM)

@@ -97,7 +97,7 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
                 starting.close()
                 obstacle = entry.survey.obstacle * meeting.is_first
                 if obstacle and kills:
-                    opening.warn(["--kill-on-bad-exit needs a mount; pass it to the launcher too"])
+                    opening.warn(["--kill-on-bad-exit has no effect without a mount"])
                 return _run_bare(group, mount.command, view, directory, obstacle)
             # the first node of the last job has ended, and this one may still be freeing its memory
             patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0

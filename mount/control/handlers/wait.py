@@ -43,6 +43,9 @@ _Wait = Callable[[Node, WaitRequest, Job], Awaitable[WaitAnswer]]
 async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
     """Waits until everything at or below a path is durable, or replicated."""
     wait: _Wait = _until_durable
+    if node.core.resources.is_job and node.cluster is None and node.uploads is not None:
+        # one script runs on any number of nodes, and a single one has its second copy in the store
+        request = msgspec.structs.replace(request, until="durable")
     if request.until == "replicated":
         node.require_cluster()
         wait = _until_replicated

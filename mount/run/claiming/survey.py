@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import socket
 from typing import NamedTuple
 
 from fs.errors import CkptfsError
@@ -56,6 +57,8 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
     from mount.run.claiming import ports  # slow to import
 
     first, whom, contact, address = meeting.first, f"node {meeting.first}", "", ""
+    # except under Slurm, a node's name in the meeting ends in its rank
+    here = f"on node {meeting.node if meeting.step.step else socket.gethostname()}"
     if not meeting.is_first:
         meeting.wait_until(whom, lambda: first in _reports(meeting))
         contact = _reports(meeting)[first].address
@@ -64,7 +67,7 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
         if not obstacle and (meeting.is_first or contact):
             address = stack.enter_context(ports.listening(settings, contact))
         words = f"{meeting.node},{address},{bool(obstacle):d}={place}={is_free:d}"
-        meeting.post("place", words, unicode_text(obstacle))
+        meeting.post("place", words, obstacle and unicode_text(f"{here}, {obstacle}"))
         if not meeting.is_first:
             meeting.wait_until(whom, lambda: not address or meeting.posted("surveyed"))
             return Survey()
@@ -75,11 +78,11 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
     if hindered := sorted(node for node in reports if reports[node].is_hindered):
         more = f" (and {len(hindered) - 1} more)" * (len(hindered) > 1)
         text = meeting.await_text("place", reports[hindered[0]].words)
-        obstacle = f"on node {hindered[0]}{more}, {text}"
+        obstacle = text.replace(",", f"{more},", 1)
     elif len(taken) < len(reports):
         obstacle = f"the launcher has started several ranks on a node, and does not say how many; {FLAGS_REMEDY}"
     elif text := ports.why_unreachable(settings, addresses):
-        obstacle = f"on node {first}, {text}"
+        obstacle = f"{here}, {text}"
     meeting.post("surveyed", first)
     return Survey(taken, frozenset(one.place for one in reports.values() if one.is_free), obstacle)
 

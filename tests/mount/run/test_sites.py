@@ -245,6 +245,20 @@ def test_wrong_options_are_refused_without_a_mount_too(site, options, text):
 
 
 @long
+def test_job_without_a_mount_names_the_host_and_has_a_status(site):
+    site.submit("ab", {"b": NO_DEVICE}, launcher=cray).wait()
+    assert "because on node b, /dev/fuse" in site.output
+    site.submit("a", {"a": NO_DEVICE}, script="ckptfs status .", options="--read-only").wait()
+    assert "no job has had a mount" in site.output and "unknown" not in site.output
+
+
+@long
+def test_wait_for_replicas_on_one_node_waits_for_the_store(site):
+    site.submit("a", script="save 1 0; ckptfs wait --until replicated .; ckptfs latest .").wait()
+    assert "step_1 (durable" in site.output
+
+
+@long
 def test_reader_runs_without_a_mount_and_keeps_its_status(site):
     site.run.mkdir()
     site.submit("a", {"a": NO_DEVICE}, script="echo read; exit 3", options="--read-only")
