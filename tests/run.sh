@@ -115,6 +115,9 @@ LIST
     elif [[ $apart == platforms ]]; then
         command -v qemu-system-x86_64 >/dev/null || echo qemu-system-x86
         command -v qemu-system-aarch64 >/dev/null || echo qemu-system-arm
+        command -v aarch64-linux-gnu-gcc >/dev/null || printf '%s\n' gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+        command -v x86_64-linux-gnu-gcc >/dev/null || printf '%s\n' gcc-x86-64-linux-gnu libc6-dev-amd64-cross
+        for command in make flex bison bc; do command -v $command >/dev/null || echo $command; done
         command -v slurmctld >/dev/null || echo slurmctld
         command -v slurmd >/dev/null || echo slurmd
         command -v srun >/dev/null || echo slurm-client

@@ -15,6 +15,13 @@ from tests.support.harness import REPO_ROOT
 
 CONTRACT = "tests/fs/storage/test_contract.py"
 RESUME = "tests/deploy/platforms/resume.py"  # its name keeps it out of the default suite
+USER_JOB = "tests/deploy/platforms/user_job.py::test_user_resumes_after_a_crash"
+DIRECT_LANE = (
+    f"{USER_JOB}[whole]",
+    "tests/fs/direct/test_permits.py",
+    "tests/fs/direct/test_random_calls.py",
+)
+REPAIR = "tests/fs/integrity/test_repair_writes.py"
 ONLY_LOOPBACK = ("unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-")
 
 
@@ -140,6 +147,14 @@ PARTS: dict[str, Callable[[], bool]] = {
     "python3.12": partial(on_python, "3.12"),
     "python3.13": partial(on_python, "3.13"),
     "python3.14": partial(on_python, "3.14"),
+    "linux5.10": partial(
+        on_kernel,
+        virtual_machine.LINUX_5_10,
+        f"{USER_JOB}[rhel8]",
+        REPAIR,
+        "tests/fs/fuse/test_exit_status.py",
+        "tests/deploy/platforms/holdings.py",
+    ),
     "linux6.1": partial(
         on_kernel,
         virtual_machine.LINUX_6_1,
@@ -152,7 +167,8 @@ PARTS: dict[str, Callable[[], bool]] = {
         "tests/fs/fuse/test_copy_threads.py::test_parallel_changes_are_right_while_workers_die",
     ),
     "cgroup2": on_cgroup_2,
-    "pages16k": partial(on_kernel, virtual_machine.PAGES_16K),
+    "pages16k": partial(on_kernel, virtual_machine.PAGES_16K, *DIRECT_LANE),
+    "pages64k": partial(on_kernel, virtual_machine.PAGES_64K, *DIRECT_LANE, REPAIR),
 }
 
 

@@ -20,8 +20,8 @@ from tests.support.waiting import wait_until
 
 USER, COLLEAGUE, PROJECT = 1000, 1001, 2000
 EXPORT = Path("/export")
-SETUP = f"""mkdir -p /export /fsx /dev/shm /var/lib/nfs/v4recovery; touch /var/lib/nfs/etab
-mount -t tmpfs shm /dev/shm; chmod 666 /dev/fuse; ln -s /proc/self/mounts /etc/mtab
+SETUP = f"""mkdir -p /export /fsx /var/lib/nfs/v4recovery; touch /var/lib/nfs/etab
+ln -s /proc/self/mounts /etc/mtab
 echo me:x:{USER}:{USER}::/nonexistent:/bin/sh >> /etc/passwd
 mount -t tmpfs -o mode=755 export /export; mv /repo/ckptfs /export
 install -d -o {USER} -g {PROJECT} -m 2750 /export/me

@@ -7,6 +7,7 @@ emulation causes no timeouts.
 from __future__ import annotations
 
 import functools
+import os
 import shlex
 import shutil
 import subprocess
@@ -15,15 +16,18 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
-from tests.deploy.platforms import building, downloads
+from fs.fuse.library import LIBRARY, STRICT, compile_library
+from tests.deploy.platforms import building, downloads, small_kernel
+from tests.fs.direct import lib as direct_lane
 from tests.support.harness import REPO_ROOT
 
 PYTHON = "3.13"
 TIMEOUT_S = 1800
 PASSED = "guest: tests passed"
 INIT = """#!/bin/sh
-export PATH=/usr/bin:/usr/sbin LANG=C.UTF-8 HOME=/tmp CI=true
+export PATH=/usr/bin:/usr/sbin LANG=C.UTF-8 HOME=/tmp CI=true {prebuilt}=/repo
 busybox mount -t proc proc /proc
 busybox mount -t sysfs sys /sys
 busybox mount -t devtmpfs dev /dev
@@ -32,6 +36,7 @@ busybox mount -t cgroup2 cgroup /sys/fs/cgroup && echo +memory > /sys/fs/cgroup/
 ln -s /proc/self/fd /dev/fd
 busybox ip link set lo up
 for module in {modules}; do for file in /modules/$module.ko*; do [ ! -e $file ] || busybox insmod $file; done; done
+mkdir /dev/shm; busybox mount -t tmpfs shm /dev/shm; chmod 666 /dev/fuse
 platform="Linux $(uname -rm), pages of $(python3 -Sc 'import mmap; print(mmap.PAGESIZE)') bytes"
 echo "$platform"
 cd /repo
@@ -52,11 +57,13 @@ class Machine(NamedTuple):
     expected: str
     packages: str = ""
     modules: str = "fuse"  # in the order of their dependencies
+    option: str = ""  # boots a kernel that is built with it, in place of the package's
 
 
 LINUX_6_1 = Machine(
     "bookworm", "amd64", "linux-image-amd64", "x86_64", "-cpu Nehalem", "ttyS0", "Linux 6.1."
 )
+LINUX_5_10 = LINUX_6_1._replace(suite="bullseye", expected="Linux 5.10.")
 LINUX_6_1_WITH_NFS = LINUX_6_1._replace(
     packages="nfs-kernel-server fuse3",
     modules="fuse sunrpc grace lockd nfs_acl auth_rpcgss nfsd netfs fscache nfs dns_resolver nfsv4",
@@ -67,6 +74,7 @@ LINUX_6_12 = Machine(
 PAGES_16K = Machine(
     "trixie", "arm64", "linux-image-arm64-16k", "aarch64", "-M virt -cpu neoverse-n1", "ttyAMA0", "of 16384 bytes"
 )  # fmt: skip
+PAGES_64K = PAGES_16K._replace(option="ARM64_64K_PAGES", expected="of 65536 bytes")
 
 
 def run_tests(
@@ -78,17 +86,25 @@ def run_tests(
         functools.partial(_build_system, machine, compiler),
         str(downloads.libraries()),
     )
+    kernel = (
+        small_kernel.build(machine.suite, machine.option) if machine.option else system / "kernel"
+    )
     with tempfile.TemporaryDirectory() as temporary:
         root, initrd = Path(temporary, "root"), Path(temporary, "initrd")
         shutil.copytree(
             REPO_ROOT, root / "repo", ignore=shutil.ignore_patterns(".*", "__pycache__", "dist")
         )
+        _compile_libraries(machine, root / "repo")
         if has_archive:
             building.unpack_archive(root / "repo")
         words = shlex.join(["--color=no", "--assert=plain", *arguments])
         (root / "init").write_text(
             INIT.format(
-                arguments=words, expected=machine.expected, modules=machine.modules, passed=PASSED
+                arguments=words,
+                expected=machine.expected,
+                modules=machine.modules,
+                passed=PASSED,
+                prebuilt=direct_lane.PREBUILT_VARIABLE,
             )
         )
         (root / "init").chmod(0o755)
@@ -99,7 +115,7 @@ def run_tests(
             *machine.qemu_options.split(),
             *"-accel tcg -icount shift=0,sleep=off -m 3072 -no-reboot".split(),
             *"-nodefaults -nic none -display none -serial stdio".split(),
-            *("-kernel", str(system / "kernel"), "-initrd", str(initrd), "-append"),
+            *("-kernel", str(kernel), "-initrd", str(initrd), "-append"),
             f"console={machine.console} quiet panic=-1 mitigations=off cryptomgr.notests norandmaps",
         ]
         has_passed = False
@@ -110,6 +126,14 @@ def run_tests(
                 print(line, end="", flush=True)
                 has_passed |= line.strip() == PASSED
         return has_passed
+
+
+def _compile_libraries(machine: Machine, repository: Path) -> None:
+    """Builds the library of the direct lane for the guest, and the variants that its tests load."""
+    with mock.patch.dict(os.environ, CC=f"{machine.cpu}-linux-gnu-gcc"):
+        compile_library(repository / LIBRARY.relative_to(REPO_ROOT), *STRICT)
+        for name in direct_lane.BUILDS:
+            direct_lane.build(repository, name)
 
 
 def _build_system(machine: Machine, compiler: Path, system: Path) -> None:

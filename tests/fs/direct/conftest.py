@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fs.direct.lib import EAGER, Direct, open_lane
+from tests.fs.direct.lib import Direct, open_lane
 from tests.support.harness import Mount
 
 
@@ -14,7 +14,7 @@ def direct(tmp_path_factory):
 @pytest.fixture(scope="session")
 def eager(tmp_path_factory):
     """A build that asks for a permit at any size."""
-    return Direct(tmp_path_factory.mktemp("eager"), *EAGER)
+    return Direct(tmp_path_factory.mktemp("eager"), "eager")
 
 
 @pytest.fixture(scope="module")

@@ -17,6 +17,10 @@ MIB = 1 << 20
 DATA = random.Random(1).randbytes(8 * MIB)
 NEW, NEW_READABLE = (mode | os.O_CREAT | os.O_TRUNC for mode in (os.O_WRONLY, os.O_RDWR))
 EAGER = ("-DLARGE=1",)
+BUILDS = {"direct": (), "eager": EAGER}
+PREBUILT_VARIABLE = (
+    "DIRECT_LIBRARIES"  # a directory with the builds, on a machine without a compiler
+)
 FLAGS_VARIABLE = "DIRECT_LIBRARY_FLAGS"
 _LOADABLE = "-Dtls_model(model)="  # after torch, no static thread-local storage may be left
 _HOOKED = "-Dsyscall=hooked_syscall", str(Path(__file__).with_name("hook.c"))
@@ -95,11 +99,17 @@ def _vector(parts):
     return b"".join(map(struct.Struct("PN").pack, addresses, map(len, parts)))
 
 
+def build(directory, name):
+    """Compiles one of BUILDS into *directory*."""
+    flags = *BUILDS[name], *os.environ.get(FLAGS_VARIABLE, "").split()
+    compile_library(directory / f"{name}.so", *STRICT, *_CHECKED, *_HOOKED, _LOADABLE, *flags)
+
+
 class Direct(Calls):
-    def __init__(self, directory, *flags):
-        flags += tuple(os.environ.get(FLAGS_VARIABLE, "").split())
-        compile_library(directory / "direct.so", *STRICT, *_CHECKED, *_HOOKED, _LOADABLE, *flags)
-        super().__init__(directory / "direct.so")
+    def __init__(self, directory, name="direct"):
+        if not (prebuilt := os.environ.get(PREBUILT_VARIABLE)):
+            build(directory, name)
+        super().__init__(Path(prebuilt or directory, f"{name}.so"))
 
     def attach(self, mount):
         attach(self.library, mount)
