@@ -15,7 +15,7 @@ import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from fs.checkpoints.completeness import has_final_marker, objection
+from fs.checkpoints.completeness import has_final_marker, objection, role_of
 from fs.checkpoints.frameworks import SIGNS
 from fs.checkpoints.names import (
     Group,
@@ -69,6 +69,7 @@ class StoredSave(NamedTuple):
     key: str
     saved_ns: int
     share: Share
+    is_export: bool = False
 
 
 class ResumeSearch:
@@ -125,7 +126,11 @@ class ResumeSearch:
         # --output_dir runs/b, or --resume step_100
         named = [key for key in keys if name_of(key) in self._names]
         if save := self._newest_of(named, groups, self._halfway(until_calls)):
-            return save
+            if is_spare(save.key) or not save.is_export:
+                return save
+            # a requeued job still names its initial weights, but resumes from a later step
+            later = self._newest_of(list(groups), groups, until_calls)
+            return later if later and later.saved_ns > save.saved_ns + SAME_SAVE_NS else save
         return self._newest_of([key for key in keys if not is_spare(key)], groups, until_calls)
 
     def _newest_of(
@@ -169,7 +174,7 @@ class ResumeSearch:
         save = self._whole_save(keys, beside=files)
         if save is not None and all(map(may_be_export, keys)):
             # its checkpoint came just before
-            return save._replace(saved_ns=save.saved_ns - SAME_SAVE_NS)
+            return save._replace(saved_ns=save.saved_ns - SAME_SAVE_NS, is_export=True)
         return save
 
     def _numbered_saves(
@@ -215,9 +220,11 @@ class ResumeSearch:
         keys = self._opened(entries)
         if entries[0] in self._recorded or has_final_marker(keys):
             return False
-        return sum(map(has_weights_suffix, keys)) < sum(
-            map(has_weights_suffix, self._opened(before))
+        roles = set(map(role_of, keys))  # only some saves have an export, such as ema.pt
+        usual = (
+            key for key in self._opened(before) if role_of(key) in roles or not may_be_export(key)
         )
+        return sum(map(has_weights_suffix, keys)) < sum(map(has_weights_suffix, usual))
 
     def _whole_save(self, entries: list[str], beside: Iterable[str] = ()) -> StoredSave | None:
         """Returns the save that consists of some files and trees, unless it is unfinished, small or set aside."""

@@ -163,4 +163,6 @@ class StartPrefetch:
             ino for ino in written if core.open_files.arena.allocated_bytes(ino) >= LARGE_BYTES
         )
         keys = (key for ino in large for key in core.paths.current_keys(ino) if not is_log(key))
-        return any(is_named_like_save(key) or is_state(key) for key in keys)
+        # tokenizer.model is a vocabulary, which jobs write at their start
+        stems = (key.removesuffix(".model") for key in keys)
+        return any(is_named_like_save(stem) or is_state(stem) for stem in stems)

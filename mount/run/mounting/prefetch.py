@@ -23,11 +23,21 @@ from mount.run.scheduler.step import JobStep
 MAX_NAMES, NAME_BYTES = 200, 255  # they fit into one request
 
 
+def _is_outside(word: str, directory: Path) -> bool:
+    """Returns whether an argument is a path elsewhere, whose names say nothing about *directory*."""
+    path = word.partition("=")[2] if word.startswith("-") else word
+    if not path.startswith("/") or " " in path or Path(path).is_relative_to(directory):
+        return False
+    return not Path(os.path.realpath(path)).is_relative_to(directory)
+
+
 def request_for(
     step: JobStep, nodes: Collection[str], command: Sequence[str], directory: Path
 ) -> ColdStartRequest:
     """Describes a job that has its checkpoints below *directory*, and this node's place among its *nodes*."""
-    words = [word.replace(f"{directory}/", "/") for word in command]
+    words = [
+        word.replace(f"{directory}/", "/") for word in command if not _is_outside(word, directory)
+    ]
     with contextlib.suppress(OSError, ValueError):
         words.insert(0, f"/{Path.cwd().relative_to(directory)}")
     names = [

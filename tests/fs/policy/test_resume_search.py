@@ -61,6 +61,8 @@ SHARDS = "{__{0,1}_0.distcp,.metadata}"
         ("{step_1/a.pt,ema.pt,hf/model.safetensors}", "", "step_1/a.pt"),
         ("net_0.pt net_1.pt net_2.pt", "", "net_2.pt"),
         ("out/last.pt data/{a..h}/{a..h}/{a..h}/x:", "--data data", "out/last.pt"),
+        ("base/model.safetensors step_9/a.pt", "--init base", "step_9/a.pt"),
+        ("step_8/{model,ema}.pt step_9/model.pt", "", "step_9/model.pt"),
         ("a/step_9.pt b/step_1.pt", "", "b/step_1.pt"),
         ("runs/a/step_9.pt runs/b/step_1.pt", "--out=$D/runs/a", "runs/a/step_9.pt"),
         ("step_{1,2}/a.pt", "--resume step_1", "step_1/a.pt"),

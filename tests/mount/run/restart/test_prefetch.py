@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from mount.run.mounting.prefetch import request_for
+from mount.run.scheduler.step import find_step
 from tests.frameworks.lib import ENVIRONMENT, JOBS, LOOPBACK, need_installed
 from tests.mount.run.output.test_report import JOB
 from tests.mount.run.test_directory_is_truth import bare, in_bucket, start_all
@@ -138,12 +140,17 @@ def test_outputs_of_the_initialisation_do_not_end_the_prefetch(site, store):
     bare(store.path, "truncate -s 64M last.ckpt")
     store.limit(1)
     site.flag("go")
-    (task,) = start(site, {"a": "fill 2 tokenizer.json; fill 2 model.log; echo ready; await end"})
+    (task,) = start(site, {"a": "fill 2 tokenizer.model; fill 2 model.log; echo ready; await end"})
     task.until_printed("ready")
     store.limit(100)
     assert prefetched(task) == (64, "last.ckpt", "done")
     site.flag("end")
     task.succeeds()
+
+
+def test_paths_outside_the_directory_choose_no_checkpoint(tmp_path):
+    command = ["train", "--init=/models/step_5", "--out", f"{tmp_path}/run"]
+    assert request_for(find_step({}, "a"), ["a"], command, tmp_path).names == ["train", "run"]
 
 
 @long
