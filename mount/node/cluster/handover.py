@@ -121,6 +121,7 @@ class Handover:
     async def _probe_holders(self) -> None:
         """Finds the nodes that should have copies of this node's files, and do not answer."""
         holders = {arena for record in self._metadata.cache.stored() for arena in record.holders}
+        holders &= self._membership.arenas.keys()  # each probe of a dead node would time out
         silent = await self._losses.find_silent(holders - {self._me.arena})
         self._silent = {name for arena, name in self._membership.arenas.items() if arena in silent}
 
