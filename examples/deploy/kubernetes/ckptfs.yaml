@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (e8f65b737ad0). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (7480eb24e908). Edit only a copy.
 # Runs ckptfs on every node with the label ckptfs.io/node, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
