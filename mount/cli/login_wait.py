@@ -30,6 +30,7 @@ from mount.system.exit_status import EXIT_CANNOT_TELL
 
 MIN_WAIT_S = 20.0  # for the job's first answer, even if the timeout is shorter
 EXAMINE_S = 5.0
+WRITTEN_BACK_S = 3600.0  # the kernel has long written out a file of this age
 
 
 class JobLost(CkptfsError):
@@ -98,13 +99,24 @@ class PlainWait:
 
 def _sync(path: str) -> None:
     """Writes out the files of a job without a mount. On Lustre, a closed file may be only in this node's page cache."""
-    paths = [path]
+    paths = [path, os.path.dirname(os.path.realpath(path))]
     for top, folders, names in os.walk(path):
         folders[:] = [name for name in folders if name != HIDDEN]
-        paths += [os.path.join(top, name) for name in names]
-    for file in filter(os.path.isfile, paths):
-        with contextlib.suppress(FileNotFoundError, PermissionError), open(file, "rb", 0) as opened:
-            os.fsync(opened.fileno())
+        paths += [os.path.join(top, name) for name in (*names, *folders)]
+    for entry in paths:
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            is_file = os.path.isfile(entry)
+            if (is_file or os.path.isdir(entry)) and time.time() - os.stat(
+                entry
+            ).st_ctime < WRITTEN_BACK_S:
+                fd = os.open(entry, os.O_RDONLY)
+                try:
+                    os.fsync(fd)
+                except OSError:
+                    if is_file:  # some filesystems cannot sync a directory
+                        raise
+                finally:
+                    os.close(fd)
 
 
 def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:

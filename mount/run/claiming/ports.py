@@ -11,7 +11,6 @@ import socket
 import threading
 from collections.abc import Iterator, Mapping
 
-from fs.errors import CkptfsError
 from fs.safety_times import DEAD_AFTER_S
 from mount.config.settings import Settings
 from mount.daemon.bootstrap import own_address
@@ -22,23 +21,19 @@ from replicator.probes import AT_ONCE, SILENCE_S, Knock, knock_all
 
 @contextlib.contextmanager
 def listening(settings: Settings, contact: str) -> Iterator[str]:
-    """Opens ports as a mount would. Yields their address, or "". *contact*: that of the first node, or ""."""
+    """Opens ports as a mount would. Yields their address. *contact*: that of the first node. Raises CkptfsError."""
     with contextlib.ExitStack() as stack:
-        address = None
-        # The last job may still have the --port. The mount reports a wrong option.
-        with contextlib.suppress(CkptfsError):
-            contacts = [_parse(contact)] if contact else []
-            host = own_address.chosen_host(settings)
-            chosen = own_address.choose(host, settings.port or 0, contacts)
-            for offset in range(PORT_COUNT):
-                listener = stack.enter_context(own_address.listen(chosen, offset))
-                listener.listen(socket.SOMAXCONN)
-                thread = threading.Thread(target=_accept_all, args=[listener], daemon=True)
-                thread.start()
-                stack.callback(thread.join)
-                stack.callback(listener.shutdown, socket.SHUT_RDWR)
-            address = chosen
-        yield str(address or "")
+        contacts = [_parse(contact)] if contact else []
+        host = own_address.chosen_host(settings)
+        chosen = own_address.choose(host, settings.port or 0, contacts)
+        for offset in range(PORT_COUNT):
+            listener = stack.enter_context(own_address.listen(chosen, offset))
+            listener.listen(socket.SOMAXCONN)
+            thread = threading.Thread(target=_accept_all, args=[listener], daemon=True)
+            thread.start()
+            stack.callback(thread.join)
+            stack.callback(listener.shutdown, socket.SHUT_RDWR)
+        yield str(chosen)
 
 
 def _accept_all(listener: socket.socket) -> None:

@@ -65,7 +65,11 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
         obstacle = obstacle or ports.why_unreachable(settings, {first: contact})
     with contextlib.ExitStack() as stack:
         if not obstacle and (meeting.is_first or contact):
-            address = stack.enter_context(ports.listening(settings, contact))
+            try:
+                address = stack.enter_context(ports.listening(settings, contact))
+            except CkptfsError as error:
+                if is_free:  # otherwise the last job may still have the --port
+                    obstacle = str(error)
         words = f"{meeting.node},{address},{bool(obstacle):d}={place}={is_free:d}"
         meeting.post("place", words, obstacle and unicode_text(f"{here}, {obstacle}"))
         if not meeting.is_first:

@@ -30,7 +30,7 @@ from mount.config import active
 from mount.console.output import count_text, say
 from mount.lifecycle import MountBusy, discard_arena
 from mount.run.leftovers.leftover_files import UNSAVED, LeftoverFiles, LeftVersion
-from mount.run.node import places, unmounting
+from mount.run.node import opening, places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of, own_node
 from mount.run.node.places import ASIDE
 from mount.run.node.start_waits import patiently
@@ -99,13 +99,19 @@ def describe_newer_saves(run: RunDir) -> str:
         store = _store_of(run, index)
         if store and patiently(partial(last_owner, store)) not in _owners(run, index):
             return ""
-        if not (left := LeftoverFiles(run.arena, index, store).newer_saves()):
+        files = LeftoverFiles(run.arena, index, store)
+        newer = files.newer_files()
+        if not (left := list(filter(files.may_be_save, newer))):
+            if newer:
+                opening.warn(
+                    [f"this job does not see the RAM of the last start, with {_describe(newer)}"]
+                )
             return ""
         nodes = sorted(ClusterState(index).members()) if belongs_to_cluster(index) else []
     command = JobMark.read(run).upload_command(nodes if len(nodes) > 1 else [own_node()])
     return (
-        f"the last start has left in RAM {_describe(left)}; {_how_to_free(run).strip()}; to upload them, on nodes "
-        f"that can mount: {command}"
+        f"the last start has left in RAM {_describe(left)}; to upload them, once its nodes can mount: "
+        f"`{command}`; {_how_to_free(run).strip()}"
     )
 
 

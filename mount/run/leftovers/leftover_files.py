@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fs.cache.arena import DATA, HELD
-from fs.checkpoints.names import is_best, is_log, is_temporary
+from fs.checkpoints.names import ASIDE, is_best, is_log, is_temporary, recognise
 from fs.checkpoints.records import SMALL_BYTES, may_hold_weights
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.database import Index
@@ -105,13 +105,12 @@ class LeftoverFiles:
                 self._free(contents)
         return left
 
-    def newer_saves(self) -> list[LeftVersion]:
-        """Returns the closed files that the store lacks, except outputs and outdated saves. Changes nothing."""
+    def newer_files(self) -> list[LeftVersion]:
+        """Returns the contents that the store lacks, unless it has a later save. Changes nothing."""
         everything, policy = self._contents(), Policy([])
         left = [
             one
             for one in everything
-            if one.version is not None and not self._is_output(one)
             if not (self._is_stored(one) or self._is_superseded(one, policy))
         ]
         if not left:
@@ -130,6 +129,13 @@ class LeftoverFiles:
             for listed in objects
         )
         return [] if is_outdated else left
+
+    def may_be_save(self, contents: LeftVersion) -> bool:
+        """Returns whether a job might resume from a file. A replica may not know its name."""
+        if contents.version is None or self._is_output(contents):
+            return False
+        keys = (key for key in contents.keys or [""] if ASIDE not in key.split("/"))
+        return any(may_hold_weights(key, contents.size) or (key and recognise(key)) for key in keys)
 
     def keep_only_unsaved(self, policy: Policy | None) -> list[LeftVersion]:
         """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards.

@@ -12,8 +12,6 @@ from mount.system import arena, features, namespaces
 from mount.system.quota import user_space
 from mount.system.run_dir import RunDir, base_dir
 
-ETCD_START_BYTES = 128_000_000  # etcd allocates two segments of its log at once
-
 
 def find_obstacle(directory: Path, name: str, *, in_cluster: bool, has_tasks: bool) -> str:
     """Call it before the first thread, and outside of the job's namespaces. *name*: of the mount."""
@@ -41,10 +39,10 @@ def find_obstacle(directory: Path, name: str, *, in_cluster: bool, has_tasks: bo
 
 
 def _why_no_room(run: RunDir, *, in_cluster: bool) -> str:
-    if run.has_data():
-        return ""  # it reuses the room of the last start
     is_root = namespaces.true_identity().uid == 0  # its files get a tmpfs of their own
-    needed_bytes = arena.MIN_FREE_BYTES * (not is_root) + ETCD_START_BYTES * in_cluster
+    needed_bytes = arena.MIN_FREE_BYTES * (not is_root) + arena.ETCD_START_BYTES * in_cluster
+    if run.has_data():
+        needed_bytes = 0  # it reuses the room of the last start, and adds only small files
     total_bytes, free_bytes = user_space(run.path.parent)
     if not total_bytes or free_bytes >= max(needed_bytes, 1 << 20):
         return ""

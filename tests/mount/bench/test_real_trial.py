@@ -186,7 +186,10 @@ def test_doctor_in_a_job_warns_of_nothing_that_needs_root(account):
 )
 def test_doctor_fails_exactly_if_the_job_would(account, variable, directory, status):
     assert "verdict: " in account.run(f"{variable} ckptfs doctor {directory}", status=status)
-    account.run(f"{variable} ckptfs run --over {directory} -- true || exit 1", status=status)
+    account.run(
+        f"{variable} ckptfs run --over {directory} -- grep -q fuse.ckptfs /proc/mounts || exit 1",
+        status=status,
+    )
 
 
 @long

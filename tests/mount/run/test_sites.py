@@ -221,8 +221,9 @@ def test_newer_save_in_ram_stops_a_job_without_a_mount(site, before, after):
 @long
 @pytest.mark.parametrize("layout", ["a", "ab"])
 def test_killed_job_whose_saves_are_stored_stops_no_job(site, layout):
-    site.kill_after(layout, "exec 5> train.log; echo loss >&5")
+    site.kill_after(layout, "echo {} > progress.json; exec 5> train.log; echo loss >&5")
     assert {"on-bare", "trained to 2"} <= {*site.submit(layout, {"a": NO_DEVICE}).wait()}
+    assert "does not see the RAM of the last start" in site.output
     assert {"on-mount", "trained to 3"} <= {*site.submit(layout).wait()}
 
 

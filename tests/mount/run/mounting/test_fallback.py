@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 
 import pytest
 
@@ -91,3 +92,10 @@ def test_interrupted_upload_is_completed_before_the_command(site):
     first, *lines = start(site, "b", can_mount=False, script=script).succeeds().splitlines()
     assert "running directly" in first and {"model", "optim"} <= {*lines}
     assert site.is_released()
+
+
+def test_port_of_another_program_stops_no_job(site):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        tasks = [rank(site, number, CKPTFS_FIRST_PORT=other.getsockname()[1]) for number in (0, 1)]
+        assert not has_mount(tasks)
+    finish(site, *tasks)
