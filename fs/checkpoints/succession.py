@@ -53,7 +53,7 @@ class Succession:
 
     def chain(self, complete: Container[str]) -> set[str]:
         """Returns the newest save and those that it may build on; nothing if it looks like a full save."""
-        labels, chain = list(self._existing), set()
+        labels, chain, base = list(self._existing), set(), 0
         if labels and labels[-1] not in complete:
             labels.pop()  # it may still grow
         sizes = (checkpoint.size_bytes for checkpoint in self._existing.values())
@@ -62,7 +62,10 @@ class Succession:
             chain.add(label)
             checkpoint = self._existing[label]
             if checkpoint.size_bytes >= full_bytes and not checkpoint.is_named_delta:
+                base = checkpoint.serial
                 break
+        if self._rotates and base < self._deleted:
+            return set()  # the job has deleted a link, as it does with diff_model.pt or after a large milestone
         return chain if len(chain) > 1 else set()
 
     def replaced(self, complete: Container[str]) -> set[str]:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.aside import RECOVERY, ROLLBACK, folder_name, folder_time_ns, is_aside
+from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import ASIDE, Group
 from fs.checkpoints.pointers import mentions, retarget
 from fs.checkpoints.records import (
@@ -548,7 +549,7 @@ class Recoverer:
         return self._report(series, plan, replaced)
 
     def _note_torn(self, series: KeptSeries) -> None:
-        """Notes the usual weights of the last save, if one of them is truncated or lost. An export is not usual."""
+        """Notes the truncated or lost weights of the last save, and their fellow shards. A whole model.pt is of use."""
         history, book = series.history, self._book
         book.torn = {version for version in book.torn if self._names.names_of(version[0])}
         save = history.saves[-1] if history.saves else None
@@ -556,23 +557,23 @@ class Recoverer:
             return
         usual = {history.name_of(file.key) for file in before.data()}
         weights = [file for file in save.data() if history.name_of(file.key) in usual]
-        verdicts = filter(None, (series.verdicts.get(file.id) for file in weights))
-        is_truncated = any(verdict.is_proof for verdict in verdicts)
+        broken = {
+            role_of(file.key)
+            for file in weights
+            if ((verdict := series.verdicts.get(file.id)) and verdict.is_proof)
+            or self._reviewer.is_lost(file)
+        }
         # a file that was open on a lost node has no version, so only the record of writers shows it
-        was_open = any(
-            write.is_open
-            and write.began_ns > before.last_ns
-            and history.name_of(write.key) in usual
-            and (place := book.locate(write.key))
-            and place.label == save.label
-            and write.key not in save.written
+        broken.update(
+            role_of(write.key)
             for ending in series.deaths
             if ending.inos is None
             for writer in book.writers.of_arena(ending.arena)
             for write in writer.writes
+            if write.is_open and write.began_ns > before.last_ns and write.key not in save.written
+            if (place := book.locate(write.key)) and place.label == save.label
         )
-        if is_truncated or was_open or any(map(self._reviewer.is_lost, weights)):
-            book.torn.update(file.id for file in weights)
+        book.torn.update(file.id for file in weights if role_of(file.key) in broken)
 
     def _require_directories(self, series: KeptSeries, plan: Restoration) -> None:
         """Gives up a plan if a user has removed its run since."""

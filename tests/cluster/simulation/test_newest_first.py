@@ -17,6 +17,8 @@ BACKLOGS = {
     "a rotation": (f"{ROTATION} step_5/a.pt -step_3", "5"),
     "a pointer to the older one": (f"{ROTATION} best=step_4 step_5/a.pt -step_3", "45"),
     "one that the job keeps": (f"{ROTATION} step_5/a.pt -step_3 3s step_6/a.pt -step_5", "46"),
+    "a name like a delta": (f"{ROTATION} step_5/a.pt -step_3".replace("a.pt", "diff.pt"), "5"),
+    "a large milestone": (f"step_0/a.params 200s {ROTATION} step_5/a.pt -step_3", "5"),
     "no deletion": (f"{FIRST} 3s step_4/a.pt 3s step_5/a.pt", "45"),
     "a deleted chain": (f"{FIRST} 3s step_4/a.pt 3s step_5/a.pt -step_1 -step_2 -step_3", "45"),
     "many full saves": (f"{FIRST} 3s {saves('step_#/a.pt', (4, 5, 6), 3)}", "6"),
@@ -55,8 +57,8 @@ def test_only_a_save_that_replaces_others_passes_them(name):
 WHOLE = saves("step_#/a.pt step_#/b.pt")
 TORN = f"{WHOLE} step_4/a.pt step_4/notes.json step_4/export.pt step_4/b.pt... !kill 3s"
 FAILURES = {
-    "a truncated file": (TORN, {"notes.json", "export.pt"}),
-    "fixed names": (f"{saves('a.pt b.pt')} a.pt b.pt... !kill 3s", set()),
+    "a truncated file": (TORN, {"a.pt", "notes.json", "export.pt"}),
+    "fixed names": (f"{saves('a.pt b.pt')} a.pt b.pt... !kill 3s", {"a.pt"}),
     "a file that is only missing": (f"{WHOLE} step_4/a.pt !kill 3s", {"a.pt"}),
 }
 
