@@ -39,9 +39,10 @@ from mount.run.preparing import RunArguments, prepare_mount, prepare_process
 from mount.run.running import run_command
 from mount.run.scheduler import allocation
 from mount.run.scheduler.step import JobStep
+from mount.run.tasks.bare_command import run_bare
 from mount.run.tasks.node_process import TaskGroup
-from mount.run.tasks.task import run_bare
 from mount.run.tasks.task_commands import TaskCommands
+from mount.run.tasks.task_link import Bare
 from mount.run.team.team_of_one import form_team
 from mount.run.uploading import drain
 
@@ -96,9 +97,9 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
             if action in (Action.BARE, Action.FALL_BACK):
                 starting.close()
                 obstacle = entry.survey.obstacle * meeting.is_first
-                if obstacle and kills:
-                    opening.warn(["--kill-on-bad-exit has no effect without a mount"])
-                return _run_bare(group, mount.command, view, directory, obstacle)
+                has_others = group is not None or len(meeting.nodes) > 1
+                session = meeting.session * (kills and has_others)
+                return _run_bare(group, mount.command, view, directory, obstacle, session)
             # the first node of the last job has ended, and this one may still be freeing its memory
             patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0
             try:
@@ -166,16 +167,22 @@ def _reserve_name(
 
 
 def _run_bare(
-    group: TaskGroup | None, command: Sequence[str], view: JobView, directory: Path, obstacle: str
+    group: TaskGroup | None,
+    command: Sequence[str],
+    view: JobView,
+    directory: Path,
+    obstacle: str,
+    session: str = "",
 ) -> int:
-    """*obstacle*: is told again after the command, unless it is ""."""
+    """*obstacle*: is told again after the command, unless it is "". *session*: see Bare."""
     opening.release()
     processes.stop_fork_server()
     last_line = obstacle and bare_line(directory, obstacle, "this job ran")
+    order = Bare(bytes(directory), os.fsencode(last_line), session)
     if group is not None:
-        return group.run_bare(directory, last_line)
+        return group.run_bare(order)
     view.covered = None
-    return run_bare(command, str(directory), last_line, partial(view.prepare_command, directory))
+    return run_bare(command, order, partial(view.prepare_command, directory))
 
 
 def _kept_log(mount: JobMount, step: JobStep) -> KeptLog:

@@ -180,7 +180,7 @@ class TaskGroup:
                 self._remove(task)
                 task_link.send(task.link, order)
 
-    def run_bare(self, directory: Path, last_line: str) -> int:
+    def run_bare(self, order: Bare) -> int:
         """Lets all tasks run their commands without a mount, also those that come late. Returns 0 at their end."""
         self._needs_tasks = False
         self.listen()
@@ -188,8 +188,8 @@ class TaskGroup:
             self.await_news(CORES_S)
             with self._lock:
                 for task in sorted(self.tasks, key=lambda task: task.arrived.rank):
-                    self.dismiss(task, Bare(bytes(directory), os.fsencode(last_line)))
-                    last_line = ""
+                    self.dismiss(task, order)
+                    order = Bare(order.directory, session=order.session)
                 self._is_open = self._is_open and self.awaits_tasks(GATHER_S)
         return 0
 

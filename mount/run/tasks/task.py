@@ -28,8 +28,8 @@ from mount.run.node import opening, places, processes
 from mount.run.node.namespace_view import JobView
 from mount.run.scheduler.step import NodeTasks
 from mount.run.tasks import task_link
+from mount.run.tasks.bare_command import run_bare
 from mount.run.tasks.node_process import TaskGroup, fork_node_process
-from mount.run.tasks.replaced_databases import ReplacedFiles
 from mount.run.tasks.task_link import (
     Arrived,
     Bare,
@@ -79,7 +79,7 @@ def run_task(
                 status = _run_command(link, command, order, named, preloads=preloads)
                 return _await_exit(link, status)
             if isinstance(order, Bare):
-                return run_bare(command, os.fsdecode(order.directory), os.fsdecode(order.last_line))
+                return run_bare(command, order)
             if isinstance(order, Exit):
                 return order.status
             if listener is not None:
@@ -105,22 +105,6 @@ def _pmi_server() -> int:
             struct.unpack("3i", pmi.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
         )
     return 0
-
-
-def run_bare(
-    arguments: Sequence[str],
-    directory: str,
-    last_line: str,
-    prepare: Callable[[], None] = lambda: None,
-) -> int:
-    """Runs a command without a mount, and returns its exit status. Raises JobError."""
-    command = processes.UserCommand(arguments, {processes.VARIABLE: directory}, prepare)
-    replaced = ReplacedFiles(directory)
-    while (status := command.wait(POLL_S)) is None:
-        pass
-    if last_line:
-        say_error(last_line)
-    return replaced.finish(status)
 
 
 def _run_command(

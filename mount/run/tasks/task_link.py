@@ -53,10 +53,14 @@ class Start(msgspec.Struct, tag=True):
 
 
 class Bare(msgspec.Struct, tag=True):
-    """To a task: run the command on the directory itself, without a mount. Then print *last_line*, if any."""
+    """To a task: run the command on the directory itself, without a mount. Then print *last_line*, if any.
+
+    *session*: that of the step, if a failed command stops the others.
+    """
 
     directory: bytes
     last_line: bytes = b""
+    session: str = ""
 
 
 class Terminate(msgspec.Struct, tag=True):

@@ -25,8 +25,8 @@ def start(site, node, *options, can_mount=True, script=HOLD, **variables):
     return site.start(script, "--mountpoint", str(site.store), *options, node=node, **variables)
 
 
-def rank(site, number, **more):
-    flags = "--nodes", "2", "--node-rank", str(number), *LOOPBACK
+def rank(site, number, *options, **more):
+    flags = "--nodes", "2", "--node-rank", str(number), *LOOPBACK, *options
     return start(site, f"n{len(site.tasks)}", *flags, **more)
 
 
@@ -99,3 +99,16 @@ def test_port_of_another_program_stops_no_job(site):
         tasks = [rank(site, number, CKPTFS_FIRST_PORT=other.getsockname()[1]) for number in (0, 1)]
         assert not has_mount(tasks)
     finish(site, *tasks)
+
+
+@pytest.mark.parametrize(("kills", "status"), [(True, 3), (True, 0), (False, 3)])
+def test_failure_stops_the_other_nodes_only_with_the_flag(site, kills, status):
+    options, stops = ["--kill-on-bad-exit"] * kills, kills and status
+    failing = rank(site, 0, *options, can_mount=False, script=f"exit {status}")
+    other = rank(site, 1, *options, script="await end; sleep 3")
+    assert failing.wait() == status
+    if stops:
+        assert other.wait() == 128 + signal.SIGTERM and "stopping it here" in other.output
+        other = rank(site, 1, *options, script="sleep 3")  # the restart ignores that note
+        rank(site, 0, *options, can_mount=False, script="true").succeeds()
+    finish(site, other)
