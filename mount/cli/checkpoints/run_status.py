@@ -131,7 +131,6 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
         numbered = Directory(run, posixpath.dirname(below) or ".")
     request = CheckpointsRequest(os.fsencode(relative), timeout_s=0, with_tiers=True)
     facts = ask_worker(run, request)
-    kept = facts.kept
     saves = list(_numbered_saves(numbered, top.relative, facts))
     files = dict(top.survey(DIRECTORIES_WITH_STORE if has_store else DIRECTORIES, ENTRIES, ()))
     others = {
@@ -150,6 +149,13 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     status = RunStatus(has_store=has_store, is_job=run.is_of_job())
     for save in saves:
         _add_listed_save(status, save)
+    # `prog > last.pt` has failed. The keeper accepts that as a first save, but nothing resumes from it.
+    empty = {key_of(_in(top, path)): one for path, one in others.items() if not one.size_bytes}
+    kept = [
+        series
+        for series in facts.kept
+        if (file := empty.get(series.stored.key)) is None or file.mtime_ns > series.stored.saved_ns
+    ]
     _add_kept_saves(status, run, kept, numbered.relative, fixed_home)
     _add_distances(status)
     _add_other_files(status, run, top, files)

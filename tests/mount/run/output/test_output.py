@@ -49,6 +49,12 @@ def test_healthy_job_gets_a_start_and_an_end(site, home, newest):
 
 
 @pytest.mark.mount
+def test_empty_first_save_is_no_checkpoint(site):
+    task = site.start('false > "$CKPTFS_DIR/last.pt"')
+    assert task.wait() == 1 and "/last.pt" not in task.whole_output
+
+
+@pytest.mark.mount
 def test_job_that_saves_beside_the_mount_is_told(site):
     task = site.start(f"CKPTFS_DIR={site.store} " + saves(1))
     task.succeeds()
