@@ -15,9 +15,11 @@ import shutil
 import signal
 import sqlite3
 import sys
+import tempfile
 import time
 from collections.abc import Collection, Iterator
 from functools import partial
+from pathlib import Path
 
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
@@ -95,7 +97,7 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
 def describe_newer_saves(run: RunDir) -> str:
     """Describes the saves that only a warm start would find, with remedies; "" for none. Raises one of ERRORS."""
     unmounting.unmount(run)
-    with _opened(run) as index:
+    with _opened(run, as_copy=True) as index:
         store = _store_of(run, index)
         if store and patiently(partial(last_owner, store)) not in _owners(run, index):
             return ""
@@ -151,14 +153,20 @@ def _free_other(run: RunDir) -> str:
 
 
 @contextlib.contextmanager
-def _opened(run: RunDir) -> Iterator[Index]:
+def _opened(run: RunDir, *, as_copy: bool = False) -> Iterator[Index]:
+    """*as_copy*: for a reader. SQLite opens no file on a full filesystem."""
     if (lock_fd := run.lock()) is None:
         raise MountBusy(f"{run.name}: in use")
-    try:
-        with contextlib.closing(Index(run.index / "index.sqlite", check=False)) as index:
-            yield index
-    finally:
-        os.close(lock_fd)
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, lock_fd)
+        path = run.index / "index.sqlite"
+        if as_copy and path.exists():
+            with contextlib.suppress(OSError):
+                elsewhere = stack.enter_context(tempfile.TemporaryDirectory(prefix="ckptfs-"))
+                for file in run.index.glob(f"{path.name}*"):
+                    shutil.copy(file, elsewhere)
+                path = Path(elsewhere, path.name)
+        yield stack.enter_context(contextlib.closing(Index(path, check=False)))
 
 
 def _store_of(run: RunDir, index: Index) -> ObjectStore | None:

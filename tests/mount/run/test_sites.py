@@ -272,3 +272,19 @@ def test_reader_runs_without_a_mount_and_keeps_its_status(site):
 def test_launcher_without_variables_is_told_the_flags(site, layout):
     site.submit(layout, launcher=no_variables)
     assert wait_until(lambda: FLAGS in site.output, "the flags")
+
+
+@long
+def test_memory_that_fills_up_after_a_kill_stops_no_job(site):
+    (memory := site._memory / "a").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", memory], check=True)
+    try:
+        site.submit("a", script="save 1 0; ckptfs wait -q .; echo ready; sleep 600")
+        wait_until(lambda: "ready\n" in site.output, "the upload")
+        site.kill()
+        with pytest.raises(OSError, match="No space"):
+            (memory / "other").write_bytes(bytes(65 << 20))
+        assert {"on-bare", "trained to 2"} <= {*site.submit("a").wait()}
+    finally:
+        site.kill()
+        subprocess.run(["umount", "-l", memory], check=True)
