@@ -15,6 +15,7 @@ import gc
 import itertools
 import os
 import re
+import signal
 import subprocess
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -209,6 +210,14 @@ def _no_traceback(request: pytest.FixtureRequest) -> Iterator[None]:
     for text in harness.take_tracebacks():
         is_expected = any(re.search(pattern, text) for pattern in patterns)
         assert is_expected, f"a daemon has logged a traceback:\n{text}"
+
+
+@pytest.fixture(autouse=True)
+def _same_signal_mask() -> Iterator[None]:
+    """A command that runs inside of the test's process blocks signals. Later tests would miss theirs."""
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    yield
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
 def _skip_if(reason: str | None) -> None:
