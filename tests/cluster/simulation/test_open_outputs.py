@@ -101,9 +101,9 @@ def small_copies(monkeypatch):
 def test_a_growing_file_costs_its_new_bytes(tmp_path, monkeypatch, small_copies, nodes, syncs):
     sent, write_all, data = [], atomic_files.write_all, noise(30 * 100_000)
 
-    def counted(fd, body, offset):
+    def counted(fd, body, *more):
         sent.append(len(body))
-        write_all(fd, body, offset)
+        write_all(fd, body, *more)
 
     for module in appending, atomic_files, parts:
         monkeypatch.setattr(module, "write_all", counted)
