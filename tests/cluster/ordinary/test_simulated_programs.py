@@ -17,6 +17,8 @@ FAULTS = {
     ),
     4960: "a new mount sets a synced save aside, and says so",
     4986: "a first save is lost before its copy, and gives EIO",
+    7027: "a synced, open file that is named like a checkpoint is not stored in time",
+    7042: "with passthrough, an output passes a mapped file that has a temporary name",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 
