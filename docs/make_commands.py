@@ -18,8 +18,8 @@ HEAD = """# Commands
 
 `ckptfs COMMAND --help` explains each option and the output. `--json` prints JSON for scripts, and `-q` no progress and
 no summary. A failure is one line on stderr. With `--json` it is also `{"error": ..., "exit_status": ...}` on stdout.
-`mount` adds the `code` `store_owned` if another mount has claimed the store, or `store_changed` if one has used it
-since this arena was mounted.
+`mount` adds the `code` `store_owned` if another mount owns the store, or `store_changed` if one has used it
+since this cache was mounted.
 
 | exit status | meaning |
 | --- | --- |

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Resumes from the newest complete checkpoint, and ends only when the last one is in the object store.
+"""Resumes from the newest complete checkpoint, and ends only when the last one is in the store.
 
     ckptfs run --over ./run -- python examples/python_interface.py run
 

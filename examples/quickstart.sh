@@ -3,7 +3,7 @@
 #
 #     sudo examples/quickstart.sh [MOUNTPOINT]
 #
-# Installs missing packages. Starts three nodes on this machine, with a directory as the object store.
+# Installs missing packages. Starts three nodes on this machine, with a directory as the store.
 # The job's node is mounted at MOUNTPOINT (default: a temporary directory below /mnt). Fails unless the job ends with
 # the same loss as an undisturbed run. Always stops and removes everything at the end, also after an error.
 #

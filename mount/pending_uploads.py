@@ -190,7 +190,7 @@ def _missing_objects(run: RunDir, index: Index, objects: ObjectTable) -> dict[st
         for key, answer in find_changed(store, list(by_key.values())).items():
             found = by_key[key]
             if isinstance(answer, StoreError) and not isinstance(answer, ObjectMissing):
-                raise StoreError(f"cannot confirm that the object store has the files: {answer}")
+                raise StoreError(f"cannot confirm that the store has the files: {answer}")
             if is_updated_by_its_owner(objects, found, answer):
                 continue
             if not has_same_contents(objects, found, answer):

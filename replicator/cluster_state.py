@@ -70,6 +70,6 @@ def require_no_cluster(index: Index) -> None:
     identity = ClusterState(index).identity()
     if identity is not None:
         raise WrongCluster(
-            f"this arena belongs to node {identity.node} of cluster {identity.cluster}: mount it with --cluster, "
-            "or start with an empty arena (--set-aside)"
+            f"this cache belongs to node {identity.node} of cluster {identity.cluster}: mount it with --cluster, "
+            "or start with an empty cache (--set-aside)"
         )

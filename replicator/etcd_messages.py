@@ -75,7 +75,7 @@ class MessageType:
         try:
             return self._decode(data, 0, len(data))
         except IndexError:
-            raise InvalidMessage("the answer is cut off") from None
+            raise InvalidMessage("the answer is truncated") from None
 
     def _decode(self, data: bytes, at: int, end: int) -> dict[str, Any]:
         message: dict[str, Any] = {}

@@ -71,8 +71,8 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
         require_same_node(identity, me)
     elif not index.is_empty(ROOT_INO):
         raise WrongCluster(
-            "this arena holds files of a mount without a cluster, which cannot join: "
-            "copy them elsewhere, or start with an empty arena (--set-aside)"
+            "this cache holds files of a mount without a cluster, which cannot join: "
+            "copy them elsewhere, or start with an empty cache (--set-aside)"
         )
     try:
         cluster = await _find_or_create(etcd, None if identity is None else identity.cluster_id)
@@ -82,8 +82,8 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
         if identity is not None:
             if identity.cluster_id != cluster.cluster_id:
                 raise WrongCluster(
-                    f"this arena belongs to an earlier cluster {identity.cluster}, which was created again since: "
-                    "start with an empty arena (--set-aside)"
+                    f"this cache belongs to an earlier cluster {identity.cluster}, which was created again since: "
+                    "start with an empty cache (--set-aside)"
                 )
             return identity
         number = await take_arena_number(etcd)
@@ -106,8 +106,8 @@ def require_same_node(identity: Identity, me: JoinRequest) -> None:
     ):
         if own != wanted:
             raise WrongCluster(
-                f"this arena belongs to {kind} {own}, not {wanted}: "
-                f"{remedy}, or start with an empty arena (--set-aside)"
+                f"this cache belongs to {kind} {own}, not {wanted}: "
+                f"{remedy}, or start with an empty cache (--set-aside)"
             )
 
 
@@ -205,7 +205,7 @@ async def take_arena_number(etcd: Etcd) -> int:
         last, txn = await _read_last_number(etcd)
         if last + 1 >= MAX_ARENAS:
             raise WrongCluster(
-                f"the cluster has had {last} arenas, which is the maximum: create a new cluster"
+                f"the cluster has had {last} caches of nodes, which is the maximum: create a new cluster"
             )
         if (await etcd.txn(txn.put(MOUNTS_KEY, b"%d" % (last + 1)))).succeeded:
             return last + 1

@@ -74,10 +74,10 @@ kill_and_restart() {
 
 echo "1. Without ckptfs: python train.py"
 if kill_and_restart without; then die "the kill has not damaged the checkpoint; please report this"; fi
-printf '=> The only checkpoint is torn. All work is lost.\n\n'
+printf '=> The only checkpoint is incomplete. All work is lost.\n\n'
 
 echo "2. With ckptfs: ckptfs run --over DIR -- python train.py"
 # --nodes 1: also in an allocation of several nodes
 kill_and_restart with "$ckptfs" run --over with --nodes 1 -- || die "the job has not resumed; run: $ckptfs doctor"
-printf '=> ckptfs has undone the torn save. The unchanged job has resumed and finished.\n\n'
+printf '=> ckptfs has undone the incomplete save. The unchanged job has resumed and finished.\n\n'
 echo "To measure the speed on your shared filesystem: $ckptfs bench DIR"

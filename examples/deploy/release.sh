@@ -33,7 +33,7 @@ micromamba=${MAMBA_EXE:-micromamba}
 prefix=/usr/lib/ckptfs
 summary="filesystem for training checkpoints"
 description=" ckptfs saves at the speed of RAM, and copies each file to another node and to
- an object store, so that a job can resume when its node dies."
+ S3 or a directory, so that a job can resume when its node dies."
 
 install_build_tools() {
     has "$micromamba" || die "micromamba is not in PATH; install it, which needs no root: https://mamba.readthedocs.io"

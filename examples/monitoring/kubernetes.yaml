@@ -51,7 +51,7 @@ spec:
           for: 2m
           labels: {severity: critical}
           annotations:
-            summary: "the object store refuses {{ $value }} objects from {{ $labels.instance }}"
+            summary: "the store refuses {{ $value }} objects from {{ $labels.instance }}"
             action: "run `ckptfs status MOUNTPOINT` for the reason; check the credentials, the bucket policy and the bucket name"
         - alert: CkptfsUndurableForLong
           expr: ckptfs_undurable_oldest_seconds > 3600
@@ -72,7 +72,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "after a loss, a job resumes from an earlier checkpoint"
-            action: "run `ckptfs status MOUNTPOINT` to see which checkpoint came back and which are set aside; these are deleted after a day, once the job has saved again"
+            action: "run `ckptfs status MOUNTPOINT` to see which checkpoint came back and which were moved to .ckptfs-aside; these are deleted after a day, once the job has saved again"
         - alert: CkptfsSafeCheckpointFreed
           expr: ckptfs_missing_ram_bytes > 0
           labels: {severity: critical}
@@ -102,7 +102,7 @@ spec:
           expr: increase(ckptfs_wrong_answers_total[1h]) > 0
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.instance }} received corrupt data from the object store or another node"
+            summary: "{{ $labels.instance }} received corrupt data from the store or another node"
             action: "no application received it; find the object in the log of the mount, and check it with `ckptfs verify PATH --from durable`"
     - name: ckptfs-service
       rules:
@@ -132,21 +132,21 @@ spec:
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "more than 10% of the requests from {{ $labels.instance }} to the object store fail"
+            summary: "more than 10% of the requests from {{ $labels.instance }} to the store fail"
             action: "run `ckptfs status MOUNTPOINT` for the error; ckptfs retries until the requests succeed"
         - alert: CkptfsTierUnreachable
           expr: ckptfs_tier_up == 0
           for: 5m
           labels: {severity: critical}
           annotations:
-            summary: "{{ $labels.instance }} cannot reach the object store"
-            action: "run `ckptfs status MOUNTPOINT` for the error; saving still works, but files that are only in the object store cannot be read"
+            summary: "{{ $labels.instance }} cannot reach the store"
+            action: "run `ckptfs status MOUNTPOINT` for the error; saving still works, but files that are only in the store cannot be read"
         - alert: CkptfsNoPublishingNode
           expr: max by (job) (ckptfs_publishing_node) == 0 and max by (job) (ckptfs_undurable_changes) > 0
           for: 5m
           labels: {severity: critical}
           annotations:
-            summary: "no node uploads files to the object store"
+            summary: "no node uploads files to the store"
             action: "run `ckptfs nodes MOUNTPOINT`, and read the logs of the nodes"
         - alert: CkptfsDiskFails
           expr: ckptfs_disk_up == 0
@@ -160,14 +160,14 @@ spec:
           for: 1m
           labels: {severity: critical}
           annotations:
-            summary: "the arena of {{ $labels.instance }} is full, and {{ $value }} requests are blocked"
+            summary: "the cache of {{ $labels.instance }} is full, and {{ $value }} requests are blocked"
             action: "delete old checkpoints, or remount with a larger --size; `ckptfs unsaved MOUNTPOINT` lists files that cannot be evicted"
         - alert: CkptfsAlmostFull
           expr: (ckptfs_arena_bytes{state="free"} < on (instance) group_left () (0.03 * ckptfs_arena_size_bytes)) and on (instance) (ckptfs_arena_bytes{state=~"unsafe|local"} > 0)
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "the arena of {{ $labels.instance }} is almost full, and some files cannot be evicted"
+            summary: "the cache of {{ $labels.instance }} is almost full, and some files cannot be evicted"
             action: "delete old checkpoints, or remount with a larger --size; `ckptfs unsaved MOUNTPOINT` lists files that are not uploaded yet"
         - alert: CkptfsOperationsFail
           expr: increase(ckptfs_operation_errors_total[5m]) > 0

@@ -83,7 +83,7 @@ ROWS: list[tuple[str, list[tuple[str, str, list[tuple[str, str]], str]]]] = [
         "Memory",
         [
             (
-                "Arena by state",
+                "RAM for files, by state",
                 "bytes",
                 [("{{state}}", f"sum by (state) (ckptfs_arena_bytes{CHOSEN})")],
                 "stack",
@@ -98,7 +98,7 @@ ROWS: list[tuple[str, list[tuple[str, str, list[tuple[str, str]], str]]]] = [
                 "lines",
             ),
             (
-                "Blocked by a full arena",
+                "Blocked by a full cache",
                 "short",
                 [("{{instance}}", f"ckptfs_waiting_for_room{CHOSEN}")],
                 "lines",
@@ -132,7 +132,7 @@ ROWS: list[tuple[str, list[tuple[str, str, list[tuple[str, str]], str]]]] = [
         ],
     ),
     (
-        "Object store",
+        "Store",
         [
             (
                 "Not uploaded yet",
@@ -260,11 +260,11 @@ ADVICE = {
     "Damaged files": "`ckptfs status MOUNTPOINT` lists them. No intact copy was found; check the node's memory.",
     "Under-replicated": "Normal for a short time after a save. `ckptfs nodes MOUNTPOINT` shows missing or full nodes.",
     "Not uploaded": "Data that is only in the RAM of nodes. `ckptfs unsaved MOUNTPOINT` lists the files and reasons.",
-    "Oldest change": "Rises until a rule allows the upload, or while the object store does not accept it.",
+    "Oldest change": "Rises until a rule allows the upload, or while the store does not accept it.",
     "Refused objects": "`ckptfs status MOUNTPOINT` shows why: credentials, a policy, or the name of the bucket.",
     "Offline nodes": "These nodes cannot reach etcd. They keep working, and merge their changes when etcd is back.",
     "Disk failures": "`ckptfs status MOUNTPOINT` shows why. Without its disk, a node must fit new files into RAM.",
-    "Blocked by a full arena": "Blocked writers get ENOSPC after a while. Delete old checkpoints.",
+    "Blocked by a full cache": "Blocked writers get ENOSPC after a while. Delete old checkpoints.",
 }
 TYPES = {"table": "table"} | dict.fromkeys(("stat", "zero", "some", "age"), "stat")
 # Each colour with the value from which it applies

@@ -348,7 +348,7 @@ class Admission:
     def log_refusal(self, ino: int, size: int) -> None:
         self._note_shortage("failed", size)
         log.warning(
-            "%s: no space for %d bytes in the arena, writing fails with ENOSPC; `ckptfs status` shows the reason",
+            "%s: no space for %d bytes in the cache, so writing fails with ENOSPC; `ckptfs status` shows the reason",
             self._name(ino),
             size,
         )
@@ -377,7 +377,7 @@ class Admission:
             writer.is_reported = True
             self._note_shortage("failed", 0)
             log.warning(
-                "%s: the arena is full after %d bytes, and passthrough writes can neither wait nor move, so they fail "
+                "%s: the cache is full after %d bytes, and passthrough writes can neither wait nor move, so they fail "
                 "with ENOSPC; mount with a larger --size, or with --force-plain",
                 self._name(ino),
                 written,

@@ -88,7 +88,7 @@ class NoRoom(Unreadable):
     """The arena has no room for a block now. The download has not waited for it."""
 
     def __init__(self) -> None:
-        super().__init__("the arena is full", final=True, code=errno.ENOSPC)
+        super().__init__("the cache is full", final=True, code=errno.ENOSPC)
 
 
 class BlockDownloader:
@@ -191,7 +191,7 @@ class BlockDownloader:
             ):
                 raise NoRoom
         elif not await self._room.make(length, file.is_small or file.full_requests > 0):
-            message = f"no space in the arena for {length} bytes of inode {file.ino}"
+            message = f"no space in the cache for {length} bytes of inode {file.ino}"
             log.error("%s: the other files cannot be evicted", message)
             code = errno.ENOSPC if file.full_requests else errno.EIO
             raise Unreadable(message, final=True, code=code)
@@ -392,5 +392,5 @@ def _pwrite_all(file: PartialFile, fd: int, view: memoryview, offset: int) -> No
             view, offset = view[count:], offset + count
     except OSError as error:  # another writer took the space
         file.disk_error = error if file.is_on_disk else None
-        message = f"cannot write to the arena: {error}"
+        message = f"cannot write to the cache: {error}"
         raise Unreadable(message, final=False, code=error.errno or errno.EIO) from None

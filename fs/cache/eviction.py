@@ -175,7 +175,7 @@ class Evictor:
             is_news = has_memory_pressure and not self.has_memory_pressure
             self.has_memory_pressure, self._has_room_left = has_memory_pressure, has_room_left
             if is_news:
-                log.info("the arena is nearly full of files that cannot be evicted")
+                log.info("the cache is nearly full of files that cannot be evicted")
             self._owner.on_pressure(has_memory_pressure, has_room_left)
 
     def _disk_takes_files(self) -> bool:
@@ -427,7 +427,7 @@ class Evictor:
                 reason = self.reason_to_keep(ino)
                 # it counts as not durable once its object was found to be missing
                 if reason in (None, _NOT_DURABLE):
-                    reason = "the object store does not confirm that it has the file"
+                    reason = "the store does not confirm that it has the file"
                 reasons[ino] = reason
         return [reasons[ino] for ino in inos]
 
@@ -458,9 +458,7 @@ class Evictor:
         try:
             fd = self._arena.open(ino, os.O_RDONLY)
         except FileNotFoundError:
-            log.error(
-                "the backing file of inode %d is missing; its contents are in the object store", ino
-            )
+            log.error("the backing file of inode %d is missing; its contents are in the store", ino)
             fd = os.open(os.devnull, os.O_RDONLY)
         freed_bytes = self._arena.fstat(fd).st_blocks * BLOCK_BYTES
         self._options.fault("evict:before_commit")

@@ -232,7 +232,7 @@ class HeldVersions:
                 self._lose(version)
                 if version in self.read:
                     log.warning(
-                        "freed an old version of inode %d that is open on another node, because the arena is "
+                        "freed an old version of inode %d that is open on another node, because the cache is "
                         "full; its reads fail unless there is another copy: mount with a larger --size",
                         version[0],
                     )

@@ -49,7 +49,7 @@ class ReadBuffer:
                 while not self._take(file, blocks, is_ahead=False):  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
                 return
-        message = f"cannot read inode {file.ino}: the arena is full, and other reads do not end"
+        message = f"cannot read inode {file.ino}: the cache is full, and other reads do not end"
         raise Unreadable(message, final=False)
 
     def try_reserve(self, file: PartialFile, block: int) -> bool:

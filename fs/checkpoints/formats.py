@@ -260,7 +260,7 @@ def _pickle(size: int, read: Read) -> None:
         raise _TooLarge
     data = read(0, size if is_small else 1 << 16)
     if data[2:3] == FRAME and 11 + int.from_bytes(data[3:11], "little") > size:
-        raise _Damaged("its pickle is incomplete: its first frame is cut off")
+        raise _Damaged("its pickle is incomplete: its first frame is truncated")
     if b"joblib" not in data:  # it puts arrays between the opcodes
         file = io.BytesIO(data)
         with contextlib.suppress(_Unknown):
@@ -322,7 +322,7 @@ def _dcp_shard(size: int, read: Read) -> None:
     _, end, rest = read(tail_at, size - tail_at).rpartition(ZIP_END)
     if end and not ZIP_MAGIC.startswith(rest[18:22]):
         raise _Unknown  # padding, or the bytes of another serialiser, follow the last tensor
-    raise _Damaged("it is cut off: it does not end with a complete tensor")
+    raise _Damaged("it is truncated: it does not end with a complete tensor")
 
 
 def _old_torch(size: int, read: Read) -> None:
@@ -387,7 +387,7 @@ def _records(size: int, read: Read) -> dict[bytes, tuple[int, int]]:
     tail = read(tail_at, size - tail_at)
     end = tail.rfind(ZIP_END)
     if end < 0 or len(tail) < end + 22:
-        raise _Damaged("it is cut off: the zip directory at the end is missing")
+        raise _Damaged("it is truncated: the zip directory at the end is missing")
     length, start = struct.unpack_from("<II", tail, end + 12)
     at = tail_at + end
     if end >= 76 and tail.startswith(b"PK\6\7", end - 20):

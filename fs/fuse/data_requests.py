@@ -120,7 +120,7 @@ class DataRequests:
     def _serve_remote(self, opcode: int, unique: int, request: memoryview) -> bool:
         """Serves a handle that was opened for reading while the contents were not in the arena."""
         if self._cache is None:
-            raise OSError(errno.EIO, "no object store or other node to read from")
+            raise OSError(errno.EIO, "no store or other node to read from")
         fetcher = self._cache.fetcher
         fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
         attr = fetcher.attr(fh & FH_INO_MASK)
@@ -134,7 +134,7 @@ class DataRequests:
             self._reply(unique, struct.pack("<Q", offset if whence == os.SEEK_DATA else attr.size))
         elif opcode != protocol.READ:
             # COPY_FILE_RANGE: the kernel then copies by reading and writing
-            raise OSError(errno.EOPNOTSUPP, "copy_file_range needs the contents in the arena")
+            raise OSError(errno.EOPNOTSUPP, "copy_file_range needs the contents in the cache")
         elif attr.cached and self._is_on_disk(request):
             self.block(self._read_disk, unique, request, opcode)
             return False
@@ -357,7 +357,7 @@ class DataRequests:
         """
         size, flags = struct.unpack_from("<II", request, _BODY + 16)
         if done < size and (done == 0 or flags & _FROM_PAGE_CACHE):
-            raise OSError(errno.ENOSPC, "the arena is full")
+            raise OSError(errno.ENOSPC, "the cache is full")
         self._backings.send(protocol.write_reply(unique, done))
 
     # FALLOCATE, COPY_FILE_RANGE
@@ -412,7 +412,7 @@ class DataRequests:
                 may_wait = await admission.wait_for_space(ino, size, deadline_s)
             try:
                 if not self._arena.is_on_disk(ino) and not self._arena.admit(size):
-                    raise OSError(errno.ENOSPC, "the arena is full")
+                    raise OSError(errno.ENOSPC, "the cache is full")
                 limiter = self._disk_limiter if self._arena.is_on_disk(ino) else self._limiter
                 with self._arena.changing(ino):
                     self._reply(unique, await run_in_thread(call, limiter=limiter))

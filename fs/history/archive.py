@@ -33,7 +33,7 @@ def decode_runs(data: bytes) -> list[RunHistory]:
     try:
         return unpack(list[RunHistory], data)
     except UnreadableRecord as error:
-        log.warning("ignoring a stored history of saves: %s", error)
+        log.warning("ignoring a history of saves in the store: %s", error)
         return []
 
 

@@ -42,11 +42,11 @@ TRUST_S = 30.0  # how long evictions rely on the records after the store did not
 POLL_INTERVAL_S = 2.0
 CHECK_PAUSE_FACTOR = 20  # pause after a check of all objects, as a multiple of its duration
 _LOST_WARNING = (
-    "lost files: {}, missing from the object store and from all nodes{}; "
+    "lost files: {}, missing from the store and from all nodes{}; "
     "restore the objects, or delete the files"
 )
 _OUTDATED_WARNING = (
-    "outdated files: {}, replaced in the object store by another program{}; "
+    "outdated files: {}, replaced in the store by another program{}; "
     "read the new contents through a mount with --read-only"
 )
 
@@ -232,14 +232,12 @@ class ObjectCheck:
             and not await self._has_other_object(found)
         ):
             if found.key not in self._lost:
-                log.error("%s is missing from the object store, and no node has a copy", url)
+                log.error("%s is missing from the store, and no node has a copy", url)
             self._lost[found.key] = found
             return
         self._lost.pop(found.key, None)
         if self._objects.get(found.key) == found:
-            log.warning(
-                "%s was deleted or replaced in the object store; it counts as not uploaded", url
-            )
+            log.warning("%s was deleted or replaced in the store; it counts as not uploaded", url)
             self.requeued += 1
             self._records.upload_again(found)
 
@@ -292,7 +290,7 @@ class ObjectCheck:
         self._timeout_s = UNREACHABLE_TIMEOUT_S if left else ANSWER_TIMEOUT_S
         if left:
             log.warning(
-                "object store unreachable; evicting uploaded files without asking it: %s", reason
+                "the store is unreachable; evicting uploaded files without asking it: %s", reason
             )
             self._trusts_until_s = trio.current_time() + TRUST_S
         return inos - {

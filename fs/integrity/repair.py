@@ -141,7 +141,7 @@ class Repairer:
                         _write_mapped(fd, offset + at, chunk)
                         self._fault("scrub:stored")
                 except OSError as error:
-                    text = f"cannot write to the arena: {error}"
+                    text = f"cannot write to the cache: {error}"
                     raise RepairFailed(text, lasting=False) from error
             await trio.lowlevel.checkpoint()
 

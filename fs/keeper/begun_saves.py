@@ -46,7 +46,7 @@ def _writes_of_author(book: SeriesBook, file: SavedFile) -> Iterator[Write]:
 def files_without_weights(series: KeptSeries) -> dict[SavedFile, str]:
     """Returns the small files of a save whose weights were begun and have not followed, each with a reason."""
     return {
-        file: f"the object store has {file.key}, but not the weights of that save"
+        file: f"the store has {file.key}, but not the weights of that save"
         for file in _newer_than_weights(series)
         if file.mtime_ns <= series.begun_ns
     }

@@ -230,7 +230,9 @@ class Keeper:
     async def _tidy(self) -> None:
         while True:
             await trio.sleep(TIDY_S)
-            await _retried("delete checkpoints that were set aside", self._recoverer.remove_old)
+            await _retried(
+                "delete expired checkpoints in .ckptfs-aside", self._recoverer.remove_old
+            )
             self.refusals.publish()
             self.refusals.expire()
             self.book.notes.warnings = self.advice.warnings()

@@ -34,7 +34,7 @@ async def plan_together(
     committed = [part for part in newer if is_committed_above(book, part.history.current.get(""))]
     if not older or len(committed) == len(saved_ns):
         return plans
-    reason = f"the object store lacks the part of that save in {older[0].record.homes[0]}"
+    reason = f"the store lacks the part of that save in {older[0].record.homes[0]}"
     if committed:
         # run/meta.json is in no manifest, so it could not go back with G/.
         return _refuse(parts, committed[0], reason)
@@ -42,7 +42,7 @@ async def plan_together(
         save = part.history.current.get("")
         if save and saved_ns[part] != save.saved_ns and 0 < save.last_ns <= whole_ns:
             # Only the commit above G/ and D/ is missing, and the manifest of G/ has gone on.
-            return _refuse(parts, part, "the object store lacks the end of that save")
+            return _refuse(parts, part, "the store lacks the end of that save")
     for part in newer:
         async with part.lock:
             plan = recoverer.plan_return(part)
@@ -57,5 +57,5 @@ async def plan_together(
 def _refuse(
     parts: list[KeptSeries], warned: KeptSeries, reason: str
 ) -> dict[KeptSeries, Restoration | UndoRefusal]:
-    reason += ", and no whole save can return: check the files before you resume"
+    reason += ", and no complete save can be restored: check the files before you resume"
     return {part: UndoRefusal(reason, is_harmless=part is not warned) for part in parts}

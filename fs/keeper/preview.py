@@ -156,7 +156,7 @@ class Previewer:
             elif safe is not None:
                 reports.append(recoverer.describe(series, Restoration(safe, (), ()), []))
         if not reports:
-            reason = "no save is known to be complete in an object store"
+            reason = "no save is known to be complete in a store"
             return Forecast(Evidence.CERTAIN, reason, is_warning=True)
         is_partial = case.save.is_committed is False or bool(case.missing)
         if case.save.is_committed:
@@ -173,7 +173,7 @@ class Previewer:
                 one.saved_ns,
             ),
         )
-        reason = "it is the newest complete save in the object store"
+        reason = "it is the newest complete save in the store"
         return Forecast(Evidence.NONE, reason, is_undone=bool(report.paths), report=report)
 
 

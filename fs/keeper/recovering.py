@@ -148,7 +148,7 @@ class Recoverer:
         """Returns the changes that replace a save of fixed names by the checkpoint of the manifest."""
         record, save = series.record, series.history.current.get("")
         if record.store.safe is None or save is None:
-            return UndoRefusal("the object store has no earlier save")
+            return UndoRefusal("the store has no earlier save")
         if save.last_ns <= max(record.accepted_ns, record.outlived_ns):
             return UndoRefusal("its job has not died while it saved")
         safe = self._reviewer.available(record.store.safe)
@@ -229,7 +229,7 @@ class Recoverer:
                 f"process {awaited[0].pid} ({awaited[0].name}) still runs", is_harmless=True
             )
         elif self._is_removed(decision, touched):
-            refusal = UndoRefusal("its run has been removed since", is_harmless=True)
+            refusal = UndoRefusal("its run directory has been removed since", is_harmless=True)
         elif series not in touched and not series.has_unknown_names:
             refusal = UndoRefusal("that has replaced no checkpoint", is_harmless=True)
         else:
@@ -368,7 +368,7 @@ class Recoverer:
         if doubted is None:
             return True
         if trio.current_time() > deadline_s:
-            raise CkptfsError(f"the object store has not answered a request for {doubted.key}")
+            raise CkptfsError(f"the store has not answered a request for {doubted.key}")
         series.awaits_store = True
         try:
             await trio.sleep(POLL_S)
@@ -669,7 +669,7 @@ class Recoverer:
         notes.recoveries += 1
         notes.reports = [*notes.reports, report][-MAX_REPORTS:]
         saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.saved_ns / 1e9))
-        aside = f"; set aside in {plan.folder}: {', '.join(report.paths)}" if report.paths else ""
+        aside = f"; moved to {plan.folder}: {', '.join(report.paths)}" if report.paths else ""
         resumes = (
             f"the job resumes from {report.path}, saved {saved}"
             if report.path
@@ -699,5 +699,5 @@ class Recoverer:
                 continue  # these checkpoints are whole, and a rule may have promised to keep them
             at_ns = folder_time_ns(entry.key)
             if entry.key in outdated or (at_ns and self._names.now_ns() - at_ns > ASIDE_NS):
-                log.info("deleting %s, which was set aside", entry.key)
+                log.info("deleting %s, which has expired", entry.key)
                 await self._names.remove_tree(entry.key)

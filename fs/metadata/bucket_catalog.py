@@ -172,7 +172,7 @@ class BucketCatalog:
                 parent, name
             ):
                 # an exception, so that the kernel does not cache the result
-                raise not_found("the object store does not answer whether this name exists")
+                raise not_found("the store does not answer whether this name exists")
             self._read_ahead(parent, name)
             await self._resolve(parent, name)
         found = await self._local.lookup(parent, name)

@@ -50,8 +50,8 @@ def require_recorded_store(index: Index, described: str | None) -> None:
             f"{missing} file{'s' * (missing != 1)}" if missing else "directories not listed yet"
         )
         raise WrongStore(
-            f"this arena has {contents} in {known} only; mount it with --durable {known}, "
-            "or start with an empty arena (--set-aside)"
+            f"this cache has {contents} in {known} only; mount it with --durable {known}, "
+            "or start with an empty cache (--set-aside)"
         )
 
 
@@ -97,8 +97,8 @@ def adopt_read_only(index: Index, described: str) -> None:
             AND NOT EXISTS(SELECT 1 FROM object o WHERE o.ino=i.ino AND o.version=i.version)"""
     if index.db.execute(query + " LIMIT 1").fetchone() is not None:
         raise WrongStore(
-            f"this arena has files or changes that are not in {described}, and a read-only mount would drop them: "
-            "mount it without --read-only first, or start with an empty arena (--set-aside)"
+            f"this cache has files or changes that are not in {described}, and a read-only mount would drop them: "
+            "mount it without --read-only first, or start with an empty cache (--set-aside)"
         )
     adopt(index, described)
     with index.transaction():

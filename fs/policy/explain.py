@@ -92,7 +92,7 @@ def _explain_settings(numbered: NumberedRule, group: Group | None) -> list[str]:
 def _explain_retention(numbered: NumberedRule) -> str:
     retain = numbered.retain
     if retain.mode is RetainMode.ALL:
-        return "stays in the object store"
+        return "stays in the store"
     if retain.mode is RetainMode.LAST:
-        return f"stays in the object store while it is one of the newest {retain.newest} there"
-    return f"stays in the object store until {numbered.rule.retain} after its upload"
+        return f"stays in the store while it is one of the newest {retain.newest} there"
+    return f"stays in the store until {numbered.rule.retain} after its upload"

@@ -249,7 +249,7 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Literal["recover", "fail"],
         _doc(
             "after a job or a node dies: `recover` undoes an incomplete last save; "
-            "with `fail` nothing is set aside or brought back, and lost files give EIO"
+            "with `fail` no checkpoint is moved or restored, and lost files give EIO"
         ),
     ] = "recover"
     commit: Annotated[

@@ -32,7 +32,7 @@ def require_length(name: bytes) -> None:
 def require_unreserved(place: Place, uid: int) -> None:
     """Raises FsError EPERM if a user must not create a name."""
     if place == ASIDE_PLACE and uid not in (0, os.getuid()):
-        raise FsError(errno.EPERM, f"{ASIDE} is reserved for checkpoints that are set aside")
+        raise FsError(errno.EPERM, f"{ASIDE} is reserved for the files of saves that were undone")
 
 
 def require_rename_flags(flags: int) -> None:
@@ -72,10 +72,10 @@ class KeyChecks:
 
     def _check_key(self, key: str, below_bytes: int) -> None:
         if key.partition("/")[0] == HIDDEN:
-            raise FsError(errno.EPERM, f"{HIDDEN} is reserved for the object store")
+            raise FsError(errno.EPERM, f"{HIDDEN} is reserved for the store")
         size = key_bytes(key) + below_bytes
         if size > self._max_key_bytes:
             raise FsError(
                 errno.ENAMETOOLONG,
-                f"{key}: the object store allows keys of {self._max_key_bytes} bytes, this would need {size}",
+                f"{key}: the store allows keys of {self._max_key_bytes} bytes, this would need {size}",
             )

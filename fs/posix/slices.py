@@ -210,7 +210,7 @@ class _Stripes:
         are_rows = self._filled_bytes >= ROW_BYTES * (count + 1)
         is_column = count > 1 and 2 * max(self._strides.values()) > count
         if self._filled_bytes and not (are_rows or is_column):
-            raise Conflict("both nodes have stored scattered values in the same pages")
+            raise Conflict("both nodes have written scattered values in the same pages")
 
 
 def _set_words(page: bytes) -> int:

@@ -198,7 +198,7 @@ class Vfs:
             except FileNotFoundError:
                 if attr.nlink:
                     log.error(
-                        "the backing file of inode %d is missing from the arena; reads fail with EIO",
+                        "the backing file of inode %d is missing from the cache; reads fail with EIO",
                         attr.ino,
                     )
                 continue
@@ -607,7 +607,7 @@ class Vfs:
         if self._cache is None:
             raise FsError(
                 errno.EIO,
-                f"inode {ino} is only in an object store: mount with --durable to read it",
+                f"inode {ino} is only in a store: mount with --durable to read it",
             )
         with self.keeping_open(ino):
             await self._cache.fetcher.ensure_cached(ino)

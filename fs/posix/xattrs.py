@@ -134,7 +134,7 @@ class VirtualXattrs:
         if value != NOW and value not in OVERRIDES:
             raise FsError(errno.EINVAL, "user.ckptfs.persist must be always, never or now")
         if self._durable is None:
-            raise FsError(errno.EOPNOTSUPP, "this mount has no object store")
+            raise FsError(errno.EOPNOTSUPP, "this mount has no store")
         if value != NOW:
             return True
         for key in [""] if attr.ino == ROOT_INO else ObjectKeys(self._index).keys(attr.ino):

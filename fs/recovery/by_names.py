@@ -130,7 +130,7 @@ class _Planner:
                 "`ckptfs rollback` brings back that save, and a rule with `commit` settles such cases",
                 key=missing[0],
             )
-        return UndoRefusal("no file of it is lost, torn or missing", is_harmless=True)
+        return UndoRefusal("no file of it is lost, truncated or missing", is_harmless=True)
 
     # proof
 

@@ -44,7 +44,7 @@ def harm_of(decision: Decision, group_of: GroupOf) -> str:
     if change := _overtaking_change(job.saves, undone):
         return f"its process has changed {change.key} since, and that would stay"
     if change := _end_of_finished_save(decision, files, undone):
-        return f"{change.key} has ended a whole save before that, which would be undone too"
+        return f"{change.key} has ended a complete save before that, which would be undone too"
     return ""
 
 

@@ -38,7 +38,7 @@ def parse_url(url: str) -> S3Url | DirectoryUrl:
         raise InvalidStoreOption(f"{url!r}: contains characters that cannot be printed")
     scheme, colon, rest = url.partition("://")
     if not colon:
-        raise InvalidStoreOption(f"{url!r} is not the URL of an object store: {ALLOWED}")
+        raise InvalidStoreOption(f"{url!r} is not the URL of a store: {ALLOWED}")
     if scheme == "s3":
         return _s3(url, rest)
     if scheme == "file":
@@ -117,7 +117,7 @@ def _directory(url: str, rest: str) -> DirectoryUrl:
     path = rest.strip("/")
     if not path:
         raise InvalidStoreOption(
-            f"{url!r}: the root directory cannot be an object store: choose a directory below it"
+            f"{url!r}: the root directory cannot be a store: choose a directory below it"
         )
     return DirectoryUrl("/" + _check_path(url, path))
 

@@ -78,9 +78,9 @@ class Owner(msgspec.Struct, frozen=True):
     def refusal(self, store: ObjectStore) -> str:
         """Returns the message for another mount that wants the store."""
         return (
-            f"{store.describe()} belongs to {self.name}, which renewed its claim {self.age_s():.0f} s ago: unmount "
-            f"that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with --take-over; "
-            "to read beside it, mount with --read-only"
+            f"{store.describe()} belongs to {self.name}, which renewed its ownership lease {self.age_s():.0f} s ago: "
+            f"unmount that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with "
+            "--take-over; to read beside it, mount with --read-only"
         )
 
 

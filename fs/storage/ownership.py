@@ -196,6 +196,7 @@ class Ownership:
             if not self._takes_over and not found.may_be_replaced_by(self._me):
                 raise Owned(found.refusal(self._store), STORE_OWNED)
             if not self._takes_over and self._was_last_owner:
+                # Installed copies of examples/deploy/slurm/prolog.sh match "since this arena was last mounted".
                 raise Owned(
                     f"{store} was changed by {found.name} since this arena was last mounted: mount with --set-aside to "
                     "start with an empty arena, or with --take-over to overwrite the changes",
@@ -277,7 +278,7 @@ class Ownership:
                         await run_in_thread(self._release, abandon_on_cancel=True)
         except (StoreError, Owned) as error:
             log.warning(
-                "cannot release the claim on %s: %s; other mounts must wait until it expires",
+                "cannot release the ownership lease on %s: %s; other mounts must wait until it expires",
                 self._store.describe(),
                 error,
             )
@@ -290,7 +291,7 @@ class Ownership:
             if self._failure is not None:
                 raise type(self._failure)(str(self._failure))
             raise StoreError(
-                f"{self._store.describe()} is not claimed yet: another mount may own it"
+                f"{self._store.describe()}: this mount has no ownership lease yet, and another mount may own the store"
             )
 
     def is_only_short_of_space(self) -> bool:
@@ -312,7 +313,7 @@ class Ownership:
             # the other job must be able to see that this one is back, which the next renewal shows
             if found and found.id != self._me.id and not self._is_junior_to(found):
                 raise StoreError(
-                    f"{self._store.describe()}: taking the claim back from {found.name}"
+                    f"{self._store.describe()}: taking the ownership lease back from {found.name}"
                 )
             self._read_s = now_s
 

@@ -368,7 +368,7 @@ class MultipartUpload:
         if self._is_shared(upload_id):
             recorded = whole_parts(listed, self.size, part_bytes)
         sent = {part.number: part.etag for part in listed if recorded.get(part.number) == part.etag}
-        log.info("resuming the upload of %s: %d parts are stored already", self.key, len(sent))
+        log.info("resuming the upload of %s: %d parts are uploaded already", self.key, len(sent))
         return sent
 
 

@@ -151,7 +151,7 @@ def _find_staying(
                 if named is not None:
                     more[pointer.group] = _explain(named, live, stays)
             elif pointer.old_names:
-                reason = f"stays with {pointer.key}, which names it in the object store"
+                reason = f"stays with {pointer.key}, which names it in the store"
                 names = PathSet(pointer.old_names)
                 for found in changes.values():
                     if found.group not in stays and names.overlaps_file(found.key):

@@ -27,7 +27,7 @@ from fs.threads import run_in_thread
 from fs.upload.context import TransferContext
 
 POLL_S, RETRY_S = 0.2, 2.0
-_NOT_READ = "the retention rules in the object store are not read yet"
+_NOT_READ = "the retention rules in the store are not read yet"
 
 
 class Promises:

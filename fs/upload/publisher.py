@@ -256,7 +256,7 @@ class Publisher:
         try:
             return await step()
         except Exception:
-            log.exception("publishing to the object store failed; trying again")
+            log.exception("uploading to the store failed; trying again")
             await trio.sleep(REVIEW_S)
             return None
 

@@ -85,9 +85,9 @@ def bench(context: click.Context, /, as_json: bool, **options: Any) -> None:
 
     It needs no root and no torch, and removes its files. Under srun or mpirun, each task saves an equal part.
 
-    If DIR is a mount, compare it with its raw arena and with /dev/shm instead. --durable and --cluster measure your
-    store or etcd, with temporary mounts on this machine. They use a random prefix or cluster name, and delete their
-    data at the end.
+    If DIR is a mount, compare it with the tmpfs of its cache (column "arena") and with /dev/shm instead. --durable and
+    --cluster measure your store or etcd, with temporary mounts on this machine. They use a random prefix or cluster
+    name, and delete their data at the end.
 
     Stop other programs first: they distort the results.
 
@@ -130,7 +130,7 @@ def _require_plain_directory(context: click.Context, path: str) -> None:
         is_given = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
         if is_given and option.name not in FOR_DIRECTORIES:
             raise run_dir.NoSuchMount(
-                f"{path}: no ckptfs mount; to measure a plain directory, leave out {option.opts[0]}"
+                f"{path}: no ckptfs mount; to measure a bare directory, leave out {option.opts[0]}"
             )
     try:
         run, _ = run_dir.find_by_path(os.path.realpath(path))

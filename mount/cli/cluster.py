@@ -188,7 +188,7 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
     if ask_worker(run, StatusRequest()).status["cluster"] is None:
         raise CkptfsError(
             f"{mountpoint}: not part of a cluster, so there is no other node to copy to; use `ckptfs umount`, which "
-            "uploads remaining files if the mount has an object store"
+            "uploads remaining files if the mount has a store"
         )
     with ProgressBar("draining", quiet=as_json) as bar:
         answer = ask_worker(run, DrainRequest(timeout_s), bar.on_notice)

@@ -435,5 +435,5 @@ def unsaved(path: str, as_json: bool) -> int:
             rows.append((each.state, size, age, key, each.reason))
         print_table(("state", "size", "age", "path", "reason"), rows, right=(1, 2), heading="path")
     else:
-        say_remark(f"{path}: all is safe: every closed file is in the object store")
+        say_remark(f"{path}: all is safe: every closed file is in the store")
     return 0

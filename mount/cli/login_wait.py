@@ -47,7 +47,9 @@ def outstanding(watch: JobWatch, key: str, links: Collection[str] = ()) -> list[
     """Returns why a running job does not confirm a key, and the symlinks that lead to it; [] if it does. Pure."""
     job = watch.job
     if job.pulse is None:
-        return _unconfirmed(key, f"{job.name} does not report its uploads, so it must end first")
+        return _unconfirmed(
+            key, f"{job.name} writes no heartbeat that lists its uploads, so it must end first"
+        )
     if watch.fresh_ns is None:
         return _unconfirmed(key, f"{job.name} has not reported since the wait began")
     changes = [change for one in (key, *links) for change in job.pending(one)]

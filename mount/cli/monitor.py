@@ -126,16 +126,14 @@ def _summary(now: MountSnapshot, before: MountSnapshot | None) -> Lines:
     status = now.status
     head = f"{status['name']} on {status['mountpoint']}"
     if "lane" in status:
-        head += (
-            f"  {status['lane']} lane, {count_text(status['worker_restarts'], 'worker restart')}"
-        )
+        head += f"  I/O path: {status['lane']}, {count_text(status['worker_restarts'], 'worker restart')}"
     yield head, ""
     if "saving" in status:
         arena = status["arena"]
         share = arena["used_bytes"] / max(1, arena["size_bytes"])
         bar = "#" * round(min(1.0, share) * BAR_COLUMNS)
         used, size = size_text(arena["used_bytes"]), size_text(arena["size_bytes"])
-        text = f"arena {bar:.<{BAR_COLUMNS}} {share:.0%}  {used} of {size}"
+        text = f"cache {bar:.<{BAR_COLUMNS}} {share:.0%}  {used} of {size}"
         colour = "red" if share > 0.95 else "yellow" if share > 0.85 else "green"
         yield f"{text}, {count_text(status['files'], 'file')}", colour
     yield from report_lines(status)
@@ -149,7 +147,7 @@ def _rates(now: MountSnapshot, before: MountSnapshot) -> str:
     for label, section, field in (
         ("saved", "activity", "saved_bytes"),
         ("loaded", "activity", "loaded_bytes"),
-        ("to the object store", "durable", "written_bytes"),
+        ("to the store", "durable", "written_bytes"),
         ("to nodes", "cluster", "peer_sent_bytes"),
         ("from nodes", "cluster", "peer_received_bytes"),
     ):
@@ -282,7 +280,7 @@ def _wait_for_quit(keys: list[int], timeout_s: float) -> bool:
 def access_log(mountpoint: str, for_s: float | None, slower_s: float | None, as_json: bool) -> None:
     """Print each file operation as it happens: time, duration, operation, path and error.
 
-    Reads and writes in the passthrough lane are missing, because the kernel executes them itself. With --json it prints
+    Reads and writes with passthrough are missing, because the kernel executes them itself. With --json it prints
     one object per line. MOUNTPOINT defaults to the only mount.
 
     Example: ckptfs access-log /ckpt --slower-than 10ms

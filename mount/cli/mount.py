@@ -131,7 +131,7 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
 @click.option(
     "--require-passthrough/--allow-plain",
     default=None,
-    help="If the kernel lacks FUSE passthrough: fail, or use the slower plain lane (default).",
+    help="If the kernel lacks FUSE passthrough: fail, or use the slower plain I/O path (default).",
 )
 @_option("--force-plain", "Do not use FUSE passthrough.")
 @click.option("--nonempty", is_flag=True, help="Mount over a directory that is not empty.")
@@ -266,7 +266,7 @@ def mount(
         node = {} if enrolment is None else enrolment.describe()
         print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane} | node)
         return
-    say(f"ckptfs on {mountpoint} ({lane} lane)")
+    say(f"ckptfs on {mountpoint} (I/O path: {lane})")
     for text, colour in report_lines(report_of(run_dir.find(mountpoint))):
         say_wrapped(text, colour, err=bool(colour))
     if enrolment is not None:

@@ -57,17 +57,19 @@ NODE_COLUMNS = ("node", "address", "domain", "used", "size", "to copy", "version
 PLAIN_REASONS = {
     "unknown_size": "no similar file was written before, so the size is unknown",
     "disk": "a small or new kind of file must be able to continue on the disk",
-    "no_space": "the arena has no room for the expected size",
-    "memory_limit": "the job's memory limit is unknown or has no room for the arena",
+    "no_space": "the cache has no room for the expected size",
+    "memory_limit": "the job's memory limit is unknown or has no room for the cache",
     "edited": "the file was opened with O_SYNC or without O_TRUNC, so ckptfs must see each write",
     "readable_log": "a log was opened with O_RDWR, so it may be mapped and synced",
-    "already_open": "the file was already open in that lane",
+    "already_open": "the file was already open on that path",
 }
 
 
 @click.command(short_help="Say whether a run is safe, or show mounts and their problems.")
 @click.argument("mountpoint", metavar="[PATH]", required=False, type=click.Path())
-@click.option("-v", "--verbose", is_flag=True, help="Also show the lane and the checks of memory.")
+@click.option(
+    "-v", "--verbose", is_flag=True, help="Also show the I/O path and the checks of memory."
+)
 @json_option
 def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     """Say whether the run in the directory PATH is safe, or show mounts: state, space, uploads and problems.
@@ -78,7 +80,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     safe only if each file below it is.
 
     For a file: how safe it is. For a mountpoint: that mount. Without PATH: all mounts. For a directory store without a
-    mount: its newest save, and the last report of its job. For a directory above such stores: one line for each.
+    mount: its newest save, and the last heartbeat of its job. For a directory above such stores: one line for each.
 
     Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
     `ckptfs wait`.
@@ -221,9 +223,9 @@ def _print_status(reports: list[dict[str, Any]], *, verbose: bool) -> None:
         words = [report.get(name, "") for name in ("name", "mountpoint", "state", "lane")]
         counts = [str(report.get(name, "")) for name in ("files", "worker_restarts")]
         rows.append(words + sizes + counts)
-    columns = ("name", "mountpoint", "state", "lane", "used", "size", "files", "restarts")
+    columns = ("name", "mountpoint", "state", "I/O path", "used", "size", "files", "restarts")
     shown = [any(values) for values in zip(*rows, strict=True)]
-    shown[columns.index("lane")] &= verbose
+    shown[columns.index("I/O path")] &= verbose
     table = table_lines(
         tuple(compress(columns, shown)), [list(compress(row, shown)) for row in rows]
     )
@@ -323,9 +325,9 @@ def _writer_lines(writers: dict[str, Any]) -> Lines:
     if not counts:
         return
     total = sum(counts.values())
-    head = f"files written in the slower plain lane since the worker started: {total}"
+    head = f"files written on the slower plain I/O path since the worker started: {total}"
     if writers["plain"]:
-        head = f"writers in the slower plain lane: {total} of {writers['open']}"
+        head = f"writers on the slower plain I/O path: {total} of {writers['open']}"
     reasons = (f"{count} because {PLAIN_REASONS.get(key, key)}" for key, count in counts.items())
     yield f"{head} ({'; '.join(reasons)})", "yellow" if writers["plain"] else ""
 
@@ -360,7 +362,7 @@ def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
         summary += f", {durable.get('uploading_count') or len(durable['uploading'])} being uploaded"
         if sent_bytes := durable.get("sent_bytes"):
             summary += f" ({size_text(sent_bytes)} sent)"
-    yield f"object store {durable['tier']}: {summary}", ""
+    yield f"store {durable['tier']}: {summary}", ""
     if open_files := durable.get("open_files") or bool(durable.get("open_bytes")):
         size = (
             f" ({size_text(durable['open_bytes'])} on this node)"
@@ -374,7 +376,7 @@ def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
         yield outage_text(durable["outage"]), "red"
     if waiting := durable["waiting_for_room"]:
         requests = count_text(waiting, "request", "waits")
-        text = "for free memory: the arena is full of files that are not durable, open or pinned"
+        text = "for free memory: the cache is full of files that are not durable, open or pinned"
         yield f"{requests} {text}", "yellow"
     yield from _scrub_lines(durable["scrub"], verbose=verbose)
     for trouble in durable["troubles"]:
@@ -410,7 +412,7 @@ def cluster_lines(cluster: dict[str, Any]) -> Lines:
         state = "out of space" if cluster["etcd"] == "full" else cluster["etcd"]
         text = f"etcd is {state} ({cluster['endpoints']})"
         if cluster["waiting"]:
-            text += f": {waiting} not published yet, the oldest for {since}"
+            text += f": {waiting} not written to etcd yet, the oldest for {since}"
         yield text, "yellow"
     for label, kind, colour in (
         ("copying from other nodes", "to_copy", ""),

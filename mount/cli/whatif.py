@@ -93,7 +93,7 @@ def _lost_files(run: RunDir, below: bytes, lose: list[str]) -> WhatifAnswer:
     ):
         if not status["durable"]:
             raise CkptfsError(
-                "this mount has no object store, so every file would be lost; mount with --durable URL"
+                "this mount has no store, so every file would be lost; mount with --durable URL"
             )
         lost = _not_uploaded(run, below)
     else:
@@ -135,7 +135,7 @@ def _print_lost(
     without = f"without {','.join(lose)}"
     if loses_quorum(members, lose):
         names = ", ".join(member["node"] for member in members)
-        remedy = "a new cluster would start from the object store"
+        remedy = "a new cluster would start from the store"
         if is_job and _live_members(members, lose):
             remedy = "no recovery runs until `ckptfs run` starts again"
         elif not is_job and ALL_NODES not in lose:

@@ -477,7 +477,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         for number, rule in enumerate(self.rules, 1):
             has_effect = self.cluster or self.new_cluster or rule.group or rule.on_loss == "fail"
             if not self.durable and (rule.needs_store or not has_effect):
-                yield "durable", f"rule {number} needs an object store: {set_durable}"
+                yield "durable", f"rule {number} needs a store: {set_durable}"
                 break
         if self.s3 and not self.durable:
             yield "durable", f"[s3] is set, but durable is not: {set_durable}"
@@ -524,7 +524,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         """Returns the share of the arena to keep free, 0 to 0.5. Raises ConfigError."""
         match = _PERCENT.fullmatch(self.reserve.strip())
         if match is None or float(match["number"]) > 50:
-            raise ConfigError(f"reserve {self.reserve!r}: write 0% to 50% (of the arena)")
+            raise ConfigError(f"reserve {self.reserve!r}: write 0% to 50% (of the RAM for files)")
         return float(match["number"]) / 100
 
 

@@ -178,7 +178,7 @@ def trouble_text(trouble: dict[str, Any]) -> str:
 def outage_text(outage: dict[str, Any]) -> str:
     """Says that the object store is unreachable, since when and why."""
     return (
-        f"no request to the object store has succeeded for {duration_text(outage['for_s'])}; files that only it has "
+        f"no request to the store has succeeded for {duration_text(outage['for_s'])}; files that only it has "
         f"cannot be read until it answers: {outage['reason']}"
     )
 

@@ -357,8 +357,9 @@ class Supervisor:
                 self.start_report.fail(f"passthrough is required, but {message['why_plain']}")
                 self.shutdown.abort(TAKEOVER_TIMEOUT_S)
                 return
-            why = f": {message['why_plain']}" if self.lane == "plain" else ""
-            log.info("mounted %s on %s (%s lane%s)", self.name, self.target, self.lane, why)
+            # Without passthrough, the I/O path depends on the process: direct with the library, otherwise plain.
+            how = f"no passthrough: {message['why_plain']}" if self.lane == "plain" else self.lane
+            log.info("mounted %s on %s (%s)", self.name, self.target, how)
             # without root or sysfs, reads through the worker are slower
             with contextlib.suppress(OSError):
                 mounts.set_read_ahead(self.target, READ_AHEAD_KIB)
@@ -368,7 +369,7 @@ class Supervisor:
             self._end_restart("")
         self._save_state()
         self.start_report.reply({"lane": self.lane})
-        self.systemd.notify("READY=1", f"STATUS=mounted on {self.target} ({self.lane} lane)")
+        self.systemd.notify("READY=1", f"STATUS=mounted on {self.target} (I/O path: {self.lane})")
         self.shutdown.drain(self.pool.active)
 
     # replacing workers

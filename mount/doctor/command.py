@@ -95,7 +95,7 @@ def check_direct_lane() -> list[DoctorFinding]:
             ok("direct lane", f"for files without passthrough, `ckptfs run` preloads {LIBRARY}")
         ]
     cause, remedy = problem
-    found = f"{LIBRARY} {cause}: without passthrough, jobs use the slower plain lane"
+    found = f"{LIBRARY} {cause}: without passthrough, jobs use the slower plain I/O path"
     return [warn("direct lane", found, remedy)]
 
 
@@ -236,11 +236,11 @@ def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
                 return [ok(name, f"{mountpoint}: mounted by `ckptfs run`")]
             state = run.supervisor()
         lane = state.lane if state is not None else "unknown"
-        found = f"{mountpoint}: mounted, {lane} lane"
+        found = f"{mountpoint}: mounted (I/O path: {lane})"
         if lane == "plain":
             advice = "slower than passthrough: see the finding above; remount after solving it"
             if _is_user():
-                advice = "a mount of `ckptfs run` gets the faster direct lane"
+                advice = "a mount of `ckptfs run` gets the faster direct I/O path"
             return [warn(name, found, advice)]
         return [ok(name, found)]
     if _is_user() and not os.access(mountpoint, os.W_OK | os.X_OK):

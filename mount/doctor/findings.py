@@ -94,7 +94,7 @@ def judge_passthrough(admin: bool, error: str | None) -> DoctorFinding:
         )
     else:
         return ok("passthrough", "works (tried on a test mount)")
-    return warn("passthrough", found, f"{advice}; without it, mounts use the slower plain lane")
+    return warn("passthrough", found, f"{advice}; without it, mounts use the slower plain I/O path")
 
 
 def judge_privileges(
@@ -141,7 +141,7 @@ def judge_huge_tmpfs(
         found = "not tried: mounting a tmpfs needs root with CAP_SYS_ADMIN"
         advice = f"mount as root: {why}"
     elif enabled == "deny":
-        found = f"{SHMEM_ENABLED} is deny: the arena gets small pages"
+        found = f"{SHMEM_ENABLED} is deny: the cache gets small pages"
         advice = (
             f"echo never > {SHMEM_ENABLED} (mounts that ask for huge pages then get them): {why}"
         )

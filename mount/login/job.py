@@ -125,11 +125,11 @@ class JobSight(NamedTuple):
         is_rollback = self.owner is not None and "+" in self.owner.id  # see mount.login.claim
         last = "the directory was rolled back" if is_rollback else "the last one ended"
         return {
-            "running": f"{self.name} is running, and last reported {when}",
-            "silent": f"{self.name} was killed or hangs, and last reported {when}",
-            "unfinished": f"{self.name} has ended without its last upload, and last reported {when}",
+            "running": f"{self.name} is running, and its last heartbeat was {when}",
+            "silent": f"{self.name} was killed or hangs, and its last heartbeat was {when}",
+            "unfinished": f"{self.name} has ended without its last upload, and its last heartbeat was {when}",
             "ended": f"no job is running; {last} {when}",
-            "unknown": "cannot tell whether a job is running: its claim is private, missing or damaged",
+            "unknown": "cannot tell whether a job is running: the ownership lease is private, missing or damaged",
         }[self.state]
 
     def as_json(self, key: str) -> dict[str, Any]:

@@ -42,7 +42,7 @@ from mount.protocol.requests import AnswerT, AsideRequest, CheckpointsRequest, R
 
 MAX_RECORDS = 1000
 HALF_CUT = "the upload of this save has not changed all its names"
-MIXTURE = "only some files of the last whole save were replaced"
+MIXTURE = "only some files of the last complete save were replaced"
 _KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 T = TypeVar("T")
 

@@ -41,7 +41,7 @@ from mount.upgrade import aliases
 _MOUNT = """
 worker_restarts_total worker_restarts Worker processes replaced since the filesystem was mounted.
 passthrough passthrough 1 if the kernel reads and writes file data directly (passthrough); 0 if the worker does.
-arena_size_bytes size_bytes Size of the arena, the RAM that holds file contents.
+arena_size_bytes size_bytes Size of the cache, the RAM for files.
 files files Files of all types except directories.
 directories directories Directories.
 files_open_for_writing writing_files Files open for writing, which means saves in progress.
@@ -84,10 +84,10 @@ degraded degraded 1 if the cluster has too few nodes for the configured number o
 copied_files_total copied_files Files copied from other nodes.
 peer_sent_bytes_total peer_sent_bytes Bytes sent to other nodes.
 peer_received_bytes_total peer_received_bytes Bytes received from other nodes.
-publishing_node is_publishing_node 1 if this node is the one that uploads for the cluster.
+publishing_node is_publishing_node 1 if this node is the elected node, which directs the uploads of the cluster.
 """
 _CHECKPOINTS = """
-recoveries_total recoveries Recoveries that brought back a checkpoint or set one aside, in the whole cluster.
+recoveries_total recoveries Recoveries that restored a checkpoint or moved one to .ckptfs-aside, in the whole cluster.
 last_recovery_timestamp_seconds last_recovery_s Time of the last recovery; 0 if there was none.
 retired_bytes retired_bytes RAM of deleted or overwritten checkpoints that are kept until a newer one is safe.
 missing_ram_bytes missing_ram_bytes Memory that was missing to keep deleted checkpoints until a newer one was safe.
@@ -104,7 +104,7 @@ evicted_files_total evicted_files Files evicted from RAM.
 evicted_bytes_total evicted_bytes Bytes evicted from RAM.
 fetched_bytes_total fetched_bytes Bytes fetched into RAM from the store or another node.
 wrong_answers_total wrong_answers Corrupt responses from the store or another node; discarded and retried.
-waiting_for_room waiting_for_room Requests blocked because the arena is full.
+waiting_for_room waiting_for_room Requests blocked because the cache is full.
 scrubbed_bytes_total scrubbed_bytes Bytes in RAM verified against their checksums.
 checksum_failures_total damaged_files Files found corrupted in RAM.
 repaired_files_total repaired_files Corrupted files repaired from another copy.
@@ -198,7 +198,7 @@ class Metrics:
         }
         yield from _metrics(_MOUNT, values)
         text = (
-            "Bytes of the arena by state: writing; unsafe (neither uploaded nor on enough nodes); safe; local (the "
+            "Bytes of the cache by state: writing; unsafe (neither uploaded nor on enough nodes); safe; local (the "
             "mount has neither store nor cluster); reserved; free."
         )
         yield _by_state("arena_bytes", text, self._arena(durable, cluster))

@@ -32,9 +32,7 @@ class _Nowhere:
         self.head(key)
 
     def head(self, key: str) -> ObjectInfo:
-        raise FsError(
-            errno.EIO, f"{key} is only in an object store: mount with --durable to read it"
-        )
+        raise FsError(errno.EIO, f"{key} is only in a store: mount with --durable to read it")
 
 
 class Cache:

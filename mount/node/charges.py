@@ -86,7 +86,7 @@ class JobCharges:
         limits = None if cgroup is None else memory.separate_limits(cgroup, self._own)
         if limits is None:
             obstacle = (
-                "cannot see the memory limit of a writer, so its files use the slower plain lane: "
+                "cannot see the memory limit of a writer, so its files use the slower plain I/O path: "
                 "run ckptfs in the host's PID and cgroup namespaces, or set ignore_job_limits"
             )
             return _Verdict(now_s, (), obstacle)
@@ -97,8 +97,9 @@ class JobCharges:
                 room_bytes += self._charged_bytes(limit.path)
             if room_bytes < arena_bytes:
                 obstacle = (
-                    f"the memory limit of {limit.path} leaves {room_bytes >> 20} MiB for an arena of "
-                    f"{arena_bytes >> 20} MiB, so its files use the slower plain lane: raise the limit to avoid that"
+                    f"the memory limit of {limit.path} leaves {room_bytes >> 20} MiB for a cache of "
+                    f"{arena_bytes >> 20} MiB, so its files use the slower plain I/O path: "
+                    "raise the limit to avoid that"
                 )
                 return _Verdict(now_s, (), obstacle)
         return _Verdict(now_s, tuple(limit.path for limit in limits), "")

@@ -132,9 +132,7 @@ class Coordinator:
             return answer
         node = self._leader and self._leader.node
         reason = f"node {node} does not answer" if node else "there is none"
-        raise NoElectedNode(
-            f"only the node that publishes to the object store knows this, and {reason}; try again"
-        )
+        raise NoElectedNode(f"only the elected node knows this, and {reason}; try again")
 
     async def is_recovered(self, directory: str) -> bool:
         """Returns whether the keeper confirms that no recovery is pending in a directory (its key)."""
@@ -176,7 +174,7 @@ class Coordinator:
         if not self._leader.node:
             reason = "no node is elected yet"
         elif self._leader.node == self._cluster.node:
-            reason = "this node is elected to publish, but has not read all names from etcd yet"
+            reason = "this node is elected, but has not read all names from etcd yet"
         self.problem = f"{reason}, so the uploads of other nodes are unknown"
         return {}
 

@@ -221,7 +221,7 @@ class Historian:
     # storing
 
     async def _keep_stored(self, term: _Term) -> None:
-        self.problem, pause_s = "the stored history is still being read", MIN_WRITE_S
+        self.problem, pause_s = "the history is still being read from the store", MIN_WRITE_S
         while not term.is_read:
             with _surviving_errors():
                 await self._read(term)
@@ -240,7 +240,7 @@ class Historian:
         try:
             history = await self._fetch()
         except CkptfsError as error:
-            self.problem = f"cannot read the stored history: {error}"
+            self.problem = f"cannot read the history from the store: {error}"
             return
         async with term.updating:
             self._keeper.site.writers()

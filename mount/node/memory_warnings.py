@@ -49,10 +49,10 @@ def _full_warnings(node: Node) -> list[str]:
     percent = 100 - 100 * space.free_bytes // space.size_bytes
     _, remedy = _limit_and_remedy(arena.room.cause, arena.root)
     if node.cache is None:
-        return [f"the arena is {percent} % full: delete files, or {remedy}"]
+        return [f"the cache is {percent} % full: delete files, or {remedy}"]
     if not node.cache.manager.evictor.has_memory_pressure:
         return []  # normal: the rest are files that can be evicted at any time
-    text = f"the arena is {percent} % full of files that cannot be evicted (not copied yet, open or pinned)"
+    text = f"the cache is {percent} % full of files that cannot be evicted (not copied yet, open or pinned)"
     return [f"{text}, so writers wait: delete files, or {remedy}"]
 
 
@@ -81,7 +81,7 @@ def _shortage_warnings(node: Node) -> list[str]:
         paths = shlex.quote(os.path.dirname(arena.overflow.path))
         paths += f"/{{{names}}}" if len(left) > 1 else f"/{names}"
         lines.append(
-            f"an earlier job has left {-(-sum(left.values()) >> 20)} MiB of files that may not be stored, in "
+            f"an earlier job has left {-(-sum(left.values()) >> 20)} MiB of files that may not be in the store, in "
             f"{paths}/{UNSAVED}; to free their space, run outside of the job: rm -r {paths}"
         )
     return lines

@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from mount.node.cluster.joining import ClusterAccess
     from mount.node.cluster.member import ClusterMember
 
-NO_STORE = "this mount has no object store; remount with --durable URL"
+NO_STORE = "this mount has no store; remount with --durable URL"
 NO_CLUSTER = "this mount is not part of a cluster; remount with --new-cluster or --join"
-READ_ONLY = "this mount is read-only; use the mount that writes to the object store"
+READ_ONLY = "this mount is read-only; use the mount that writes to the store"
 
 Opens = Iterable[tuple[int, int]]  # file handles that the kernel still has, and how often
 

@@ -37,7 +37,7 @@ def check_for_uploads(resources: Resources, store: ObjectStore) -> bool:
     except StoreRefused:
         raise
     except StoreError as error:
-        log.warning("cannot reach the object store; trying again in the background: %s", error)
+        log.warning("cannot reach the store; trying again in the background: %s", error)
         return False
     return True
 
@@ -50,7 +50,7 @@ def check_for_reading(store: ObjectStore) -> None:
     except StoreRefused:
         raise
     except StoreError as error:
-        log.warning("cannot reach the object store; trying again when it is used: %s", error)
+        log.warning("cannot reach the store; trying again when it is used: %s", error)
 
 
 def read_owner(store: ObjectStore) -> bytes:

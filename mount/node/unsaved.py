@@ -40,7 +40,7 @@ class Unconfirmed(StoreError):
     """
 
     def __init__(self, unknown: dict[str, StoreError]) -> None:
-        text = "the object store does not confirm that it has the file"
+        text = "the store does not confirm that it has the file"
         found = {key: str(error) for key, error in unknown.items()} or {"": "no answer"}
         unsaved = [
             UnsavedReport(key, 0, 0, "unconfirmed", f"{text}: {error}")

@@ -224,6 +224,6 @@ def _require_writable(settings: Settings) -> None:
             is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
             cause = "its filesystem is read-only" if is_read_only else "you may not write there"
             raise CkptfsError(
-                f"{path}: {cause}, so no save could be stored; choose another directory, ask its owner for access, "
+                f"{path}: {cause}, so no save could be uploaded; choose another directory, ask its owner for access, "
                 "or pass --read-only if the job only reads"
             )

@@ -216,7 +216,7 @@ def _remove_and_report(files: Path) -> None:
     if sizes:
         text = (
             f"disk {files.parent}: deleted the files of an earlier mount ({len(sizes)}, {sum(sizes) >> 20} MiB): their "
-            "names were in RAM, which a reboot clears; copies on other nodes and in the object store remain"
+            "names were in RAM, which a reboot clears; copies on other nodes and in the store remain"
         )
         print(f"ckptfs: warning: {text}", file=sys.stderr, flush=True)
 

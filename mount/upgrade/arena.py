@@ -47,7 +47,7 @@ def convert_arena(
 def _connect(identity: Identity, settings: Settings | None) -> Etcd:
     if settings is None or not settings.cluster:
         raise WrongCluster(
-            f"this arena belongs to node {identity.node} of cluster {identity.cluster}: mount it with --cluster"
+            f"this cache belongs to node {identity.node} of cluster {identity.cluster}: mount it with --cluster"
         )
     endpoints, cluster = parse_cluster(settings.cluster)
     require_same_node(identity, JoinRequest(cluster, settings.node))

@@ -64,8 +64,8 @@ async def _require_intact(index: Index, identity: Identity, etcd: Etcd) -> None:
         or revision < int(old_note(index, "cluster_revision") or b"0")
     ):
         raise WrongCluster(
-            f"cannot convert this arena: etcd has lost data of cluster {identity.cluster} since this node ran; "
-            "mount it once with the previous version of ckptfs, or start with an empty arena (--set-aside)"
+            f"cannot convert this cache: etcd has lost data of cluster {identity.cluster} since this node ran; "
+            "mount it once with the previous version of ckptfs, or start with an empty cache (--set-aside)"
         )
 
 

@@ -355,7 +355,7 @@ class Merger:
         folder = folder_name(self._tree.now_ns(), CONFLICT)
         try:
             if self._set_aside[number] > MAX_ASIDE:
-                raise FsError(errno.EDQUOT, f"{MAX_ASIDE} were set aside in this hour")
+                raise FsError(errno.EDQUOT, f"{MAX_ASIDE} were moved to .ckptfs-aside in this hour")
             if not self._vfs.getattr(node).cached:
                 raise FsError(errno.EIO, "it cannot be read")
             await self._tree.copy_aside(folder, key, self._observe(node))

@@ -72,9 +72,7 @@ class StoreNames:
             except StoreError as error:
                 problem = str(error)
         if not has_answered:
-            log.warning(
-                "cannot ask the object store for names; listings may be outdated: %s", problem
-            )
+            log.warning("cannot ask the store for names; listings may be outdated: %s", problem)
             self._silent_until_s = trio.current_time() + SILENT_S
         return set(suspects.values())
 

@@ -156,7 +156,7 @@ class DirectoryImport:
 
     def _require_term(self, term: int) -> None:
         if not self._leader.is_here or self._leader.term != term:
-            raise Unavailable("this node no longer publishes")
+            raise Unavailable("this node is no longer the elected node")
 
     def _prefix(self, directory: InodeNumber) -> str | None:
         return self._transfer.paths.prefix(self._index.node_ids.node(directory))

@@ -157,7 +157,7 @@ class Leader:
                     except EtcdError as error:
                         log.warning("%s", error)
                     except Exception:
-                        log.exception("publishing to the object store failed; trying again")
+                        log.exception("uploading to the store failed; trying again")
                     finally:
                         self._end_term()
                     await trio.sleep(RETRY_S)
@@ -208,7 +208,7 @@ class Leader:
         if (await self._etcd.txn(txn)).succeeded:
             self._lease = lease
             if writer is None:
-                log.warning("the node that published to the object store has died; taking over")
+                log.warning("the elected node has died; taking over")
                 self._waits_until_s = trio.current_time() + self._lease_s
                 if not self._membership.expires and (lost_s := self._membership.lost.get(dead)):
                     self._waits_until_s = (
@@ -283,7 +283,7 @@ class Leader:
             self._waits_until_s = max(self._waits_until_s, trio.current_time() + READERS_S)
         self._records.is_publisher = True
         self.term += 1
-        log.info("this node now publishes to the object store")
+        log.info("this node is now the elected node")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._supervise_term, nursery.cancel_scope)
             nursery.start_soon(self._follow_objects, OBJECTS, revision)
@@ -293,7 +293,7 @@ class Leader:
 
     def _end_term(self) -> None:
         if self._records.is_publisher:
-            log.info("this node no longer publishes to the object store")
+            log.info("this node is no longer the elected node")
         self._records.is_publisher = self.needs_names = False
         self._records.end()
 
@@ -386,7 +386,7 @@ class Leader:
                 await trio.sleep(RETRY_S)
                 continue
             if not result.succeeded:
-                log.warning("another node publishes to the object store now")
+                log.warning("another node has been elected")
                 # The term is about to end, which cancels its tasks. Any other must not block the next term.
                 term = self.term
                 while self._records.is_publisher and self.term == term:  # noqa: ASYNC110
@@ -424,8 +424,8 @@ async def agree_on_store(etcd: Etcd, mine: str) -> None:
     kv, _ = await etcd.get(STORE_KEY)
     theirs = (kv.value or b"").decode(errors="replace")
     if theirs and theirs != mine:
-        text = f"this cluster uses the object store {theirs}: mount with --durable {theirs}"
+        text = f"this cluster uses the store {theirs}: mount with --durable {theirs}"
         raise WrongClusterStore(text)
     if theirs != mine:
-        text = f"this cluster has no object store: mount without --durable {mine}"
+        text = f"this cluster has no store: mount without --durable {mine}"
         raise WrongClusterStore(text)

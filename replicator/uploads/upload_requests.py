@@ -68,5 +68,5 @@ class UploadRequests:
                     else:
                         txn.delete(forced_key(key))
                 if not (await self._etcd.txn(txn)).succeeded:
-                    raise Unavailable("another node publishes to the object store now; try again")
+                    raise Unavailable("another node has been elected; try again")
                 self._recorded = self._recorded - keys | recorded

@@ -231,7 +231,7 @@ def test_slurm_jobs_continue_the_same_run(slurm: Slurm) -> None:
 def test_slurm_jobs_need_a_store_or_an_explicit_request(slurm: Slurm) -> None:
     refused = slurm.hook("prolog", 4711)
     assert refused.returncode == 1
-    assert "no object store: set CKPTFS_JOB_TIER" in refused.stderr
+    assert "no store: set CKPTFS_JOB_TIER" in refused.stderr
     assert not slurm.jobs.exists()
     slurm.settings["CKPTFS_JOB_SCRATCH"] = "yes"
     (slurm.prolog(4711) / "a").write_text("a")

@@ -72,7 +72,7 @@ def test_examples(has_torch: None, tmp_path: Path, commands_env: dict[str, str],
         assert shown(output)[0] == "yes", output  # its upload may still run
         run = re.findall(rf"^{re.escape(str(mount.path))}\S*$", output, re.MULTILINE)[-1]
         mount.cli("wait", run, "--until", "durable")
-        assert shown(mount.cli("ls", run).stdout)[:3] == ["yes", "object", "store"]
+        assert shown(mount.cli("ls", run).stdout)[:2] == ["yes", "store"]
         assert not (mount.path / name / "latest.tmp").exists()
     finally:
         mount.close()

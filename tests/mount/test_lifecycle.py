@@ -654,5 +654,5 @@ def test_store_must_not_overlap_the_mountpoint(prepared: Mount) -> None:
             f"file://{store}",
             code=1,
         )
-        assert "its object store" in message
+        assert "its store" in message
         assert "choose another directory" in message

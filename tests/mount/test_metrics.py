@@ -328,6 +328,4 @@ def test_error_counters_survive_worker_restarts(
     assert value("operation_errors_total", errno="ENOSPC") > 0
     assert value("arena_bytes", state="free") < 8 * MIB
     assert value("tier_up") == 0
-    assert (
-        "no request to the object store has succeeded" in it.mount.cli("top", str(it.path)).stdout
-    )
+    assert "no request to the store has succeeded" in it.mount.cli("top", str(it.path)).stdout

@@ -48,7 +48,7 @@ def test_job_uploads_after_its_code_is_replaced(tmp_path, monkeypatch, previous,
         else:
             site.flag("end")
             assert task.succeeds() == "ready\n"
-            assert f"newest stored checkpoint: {site.store}/step_2" in task.whole_output
+            assert f" checkpoint: {site.store}/step_2" in task.whole_output
         wait_until(lambda: not task.node.pids(), "the end of all processes")
         assert (site.store / "step_2/w.pt").read_text() == "2\n"
         assert not list(task.node.run_dir.glob("job-*"))

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (7480eb24e908). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (afc0fa0256b0). Edit only a copy.
 # Runs ckptfs on every node with the label ckptfs.io/node, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
@@ -59,7 +59,7 @@ spec:
       # Nodes connect to each other through the host network, which is faster than a pod network.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # Lets ckptfs see the memory limit of a writer. Without it, all writers get the slower plain lane.
+      # Lets ckptfs see the memory limit of a writer. Without it, all writers get the slower plain I/O path.
       hostPID: true
       nodeSelector:
         ckptfs.io/node: "true"
@@ -98,7 +98,7 @@ spec:
               case $HOST_IP in *:*) HOST_IP="[$HOST_IP]"; export CKPTFS_METRICS="${CKPTFS_METRICS-[::]:9469}" ;; esac
               # A fixed port for connections between nodes, which the security group must allow.
               export CKPTFS_LISTEN="${CKPTFS_LISTEN-$HOST_IP:9470}"
-              # Size of the arena: the memory request below minus 1 GiB for ckptfs itself.
+              # Size of the cache: the memory request below minus 1 GiB for ckptfs itself.
               exec ckptfs mount /mnt/ckptfs/ckpt --name ckpt --size "$((REQUESTED_MIB - 1024))MiB" \
                 --config /etc/ckptfs/config/ckptfs.toml --foreground
           env:
@@ -118,8 +118,8 @@ spec:
             # Required for mount(2), for /dev/fuse, and to make the mount visible to the node and other pods.
             privileged: true
           resources:
-            # The memory request also sets the size of the arena. No memory limit, because replicas of other nodes'
-            # files count towards this container, and so do files in the plain lane (docs/sizing.md).
+            # The memory request also sets the size of the cache. No memory limit, because replicas of other nodes'
+            # files count towards this container, and so do files on the plain I/O path (docs/sizing.md).
             requests: {cpu: 500m, memory: 65Gi}
           startupProbe:
             exec: {command: &mounted [sh, -c, "stat -f -c %T /mnt/ckptfs/ckpt | grep -q fuse"]}
@@ -140,7 +140,7 @@ spec:
             - {name: fuse, mountPath: /dev/fuse}
             # Bidirectional, so that the node and its other pods see the mount.
             - {name: mnt, mountPath: /mnt/ckptfs, mountPropagation: Bidirectional}
-            # Bidirectional, so that the arena (a tmpfs) stays mounted on the node when this pod ends. The next pod
+            # Bidirectional, so that the cache (a tmpfs) stays mounted on the node when this pod ends. The next pod
             # finds all files in it: an upgrade, an eviction or a crash of the pod loses nothing.
             - {name: run, mountPath: /run/ckptfs, mountPropagation: Bidirectional}
       volumes:

@@ -3,7 +3,7 @@
 #
 # Runs as root on each node when the job has ended. If some files cannot be uploaded in time, all files stay in memory,
 # and syslog reports it. Files that a rule excludes from the upload are erased, and so are all files of a job without an
-# object store (CKPTFS_JOB_SCRATCH=yes). The exit status is always 0, because Slurm drains a node whose Epilog fails.
+# store (CKPTFS_JOB_SCRATCH=yes). The exit status is always 0, because Slurm drains a node whose Epilog fails.
 #
 # Settings come from /etc/ckptfs/slurm.env (see prolog.sh). This script also reads:
 #
@@ -28,7 +28,7 @@ say() {
 
 options=(--drain-timeout "${CKPTFS_EPILOG_S:-240}s")
 if [[ $("$ckptfs" status "job-$job" --json 2>/dev/null) == *'"durable": null'* ]]; then
-    options=(--discard) # a job without an object store: the prolog requires CKPTFS_JOB_SCRATCH=yes for it
+    options=(--discard) # a job without a store: the prolog requires CKPTFS_JOB_SCRATCH=yes for it
 fi
 report=$("$ckptfs" umount "job-$job" --force --quiet "${options[@]}" 2>&1)
 status=$?

@@ -6,10 +6,10 @@
 # /ckpt/JOBID/NOT-MOUNTED. Slurm passes no variables except its own, not even PATH. Settings come from
 # /etc/ckptfs/slurm.env, one NAME=VALUE per line:
 #
-#   CKPTFS_JOB_TIER     the object store, such as s3://my-bucket/jobs. The files of a job are in USER/RUN below it. For
+#   CKPTFS_JOB_TIER     the store, such as s3://my-bucket/jobs. The files of a job are in USER/RUN below it. For
 #                       jobs submitted with `sbatch --comment ckptfs=NAME`, RUN is NAME, so the next job with this NAME
 #                       finds the same checkpoints. For other jobs RUN is the job ID, which a requeued job keeps
-#   CKPTFS_JOB_SCRATCH  "yes" allows jobs without an object store: ALL FILES OF A JOB ARE ERASED WHEN IT ENDS
+#   CKPTFS_JOB_SCRATCH  "yes" allows jobs without a store: ALL FILES OF A JOB ARE ERASED WHEN IT ENDS
 #   CKPTFS_JOB_CLUSTER  etcd, for jobs on several nodes: etcds://etcd-1:2379,etcd-2:2379
 #   CKPTFS_JOB_CONFIG   configuration file (default: /etc/ckptfs/job.toml, if it exists)
 #   CKPTFS_PROLOG_S     seconds to wait while another job, or a node that died, owns the files of the run (default: 150)
@@ -60,7 +60,7 @@ if [[ -n $tier ]]; then
     fi
     arguments+=(--durable "$tier/$run")
 elif [[ ${CKPTFS_JOB_SCRATCH:-} != yes ]]; then
-    say "no object store: set CKPTFS_JOB_TIER in $settings, or CKPTFS_JOB_SCRATCH=yes to erase all files of a job when it ends"
+    say "no store: set CKPTFS_JOB_TIER in $settings, or CKPTFS_JOB_SCRATCH=yes to erase all files of a job when it ends"
     exit 1
 fi
 if [[ -n ${CKPTFS_JOB_CLUSTER:-} ]]; then
@@ -73,7 +73,7 @@ fi
 mkdir -p "$mountpoint" || true # fails on a dead mount, which `ckptfs mount` replaces
 until error=$("$ckptfs" mount "$mountpoint" "${arguments[@]}" 2>&1 >/dev/null); do
     case $error in
-        *" belongs to "*) # another job of this run, or a node that died, still owns the object store
+        *" belongs to "*) # another job of this run, or a node that died, still owns the store
             ((SECONDS < ${CKPTFS_PROLOG_S:-150})) || refuse_job "$error"
             sleep 5
             ;;

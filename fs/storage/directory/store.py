@@ -340,7 +340,7 @@ class DirectoryStore:
             return self._uploads.start(key, meta, part_bytes)
 
     def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
-        with self._errors(f"storing part {number} of", key, upload_id):
+        with self._errors(f"uploading part {number} of", key, upload_id):
             return self._uploads.put_part(key, upload_id, number, body, self.lender)
 
     def complete(

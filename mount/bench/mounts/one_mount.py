@@ -110,7 +110,7 @@ def _open_targets(
     if os.getuid() == 0:
         targets.append(target(ARENA, run.arena, metadata=False))
     else:
-        notes.append("skipped the raw arena: only root can write to it")
+        notes.append("skipped the tmpfs of the cache: only root can write to it")
     targets.append(target(SHM, SHM_DIRECTORY))
     for name in options.directories:
         if os.stat(name).st_dev == targets[0].path.stat().st_dev:

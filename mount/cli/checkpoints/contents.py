@@ -110,7 +110,7 @@ class Contents:
             self._unreachable |= answer.timed_out  # do not wait again for the next files
             pieces += answer.data
         if self._unreachable:
-            raise OSError(errno.EIO, "neither other nodes nor the object store answer")
+            raise OSError(errno.EIO, "neither other nodes nor the store answer")
         return pieces
 
 

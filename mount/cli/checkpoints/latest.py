@@ -215,7 +215,7 @@ def _doubt_of_none(directory: Directory, skipped: list[Checkpoint]) -> str:
     for checkpoint in filled:
         name = os.path.basename(checkpoint.paths[0])
         if not checkpoint.problem:
-            return f"{name} is complete, but not that safe yet: wait for it, or ask for no tier"
+            return f"{name} is complete, but not that safe yet: wait for it, or accept a checkpoint that is less safe"
         if checkpoint.safety.lost_files or len(filled) > 1:
             return f"{name} is not complete ({checkpoint.problem}); to start again, move the checkpoints away"
     for path, entry in directory.survey(*FULL_SEARCH, directory.newest_first()):

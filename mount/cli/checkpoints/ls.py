@@ -261,13 +261,13 @@ def _natural_sort_key(name: str) -> list[str | int]:
 def safety_text(safety: Safety) -> str:
     """Describes which failures a checkpoint survives."""
     if safety.store == "durable":
-        return "stored in the object store"
+        return "durable in the store"
     if safety.copies == 0:
         return "files are lost" if safety.lost_files else "on nodes that do not answer"
     is_here = safety.here_files == safety.files and not safety.replicas
     if safety.copies is not None and safety.copies > 1:
         place = "on" if safety.disk_bytes else "in the memory of"
-        return f"{place} {safety.copies} nodes, not in the object store"
+        return f"{place} {safety.copies} nodes, not in the store"
     if safety.disk_bytes and is_here:
         return "only in the memory and on the disk of this node: lost if the node reboots"
     if is_here:
@@ -278,7 +278,7 @@ def safety_text(safety: Safety) -> str:
 def _kept_in(safety: Safety) -> str:
     """Says in a few words where the least safe file of a row is."""
     if safety.store == "durable":
-        return "object store"
+        return "store"
     is_here = safety.here_files == safety.files and not safety.replicas
     nodes = 1 if safety.copies is None else safety.copies
     if not nodes:

@@ -55,7 +55,7 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
             answer = ask_about(
                 path,
                 RestoreRequest(imports=new_path is None),
-                lambda _: bar.show_step("reading the names in the object store"),
+                lambda _: bar.show_step("reading the names in the store"),
             )
         for restored in (*created, path):
             with contextlib.suppress(FileExistsError):

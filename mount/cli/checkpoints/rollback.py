@@ -62,7 +62,7 @@ POLL_S = 0.2
 def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_json: bool) -> int:
     """Make CHECKPOINT the newest of its series, on all nodes and in the store. Stop the job first.
 
-    Newer checkpoints move to .ckptfs-aside at the top of the mount, and trackers such as `latest` name CHECKPOINT. For
+    Newer checkpoints move to .ckptfs-aside at the top of the mount, and pointers such as `latest` name CHECKPOINT. For
     a fixed name such as last.ckpt, the last complete save replaces an incomplete one. After an interruption, run the
     command again.
 
@@ -74,7 +74,9 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
     run, path = locate(os.path.realpath(checkpoint))
     path = "" if path == "." else path
     if is_aside(path):
-        raise CkptfsError(f"{checkpoint}: was set aside; to bring it back, pass --undo and its run")
+        raise CkptfsError(
+            f"{checkpoint}: was moved to .ckptfs-aside; to bring it back, pass --undo and its run directory"
+        )
     command = _RollbackCommand(run, is_dry_run=dry_run)
     if isinstance(run, WithoutMount):
         plan, folder = _change_plain(Path(run.mountpoint()), path, undo=undo, is_dry_run=dry_run)
@@ -97,7 +99,7 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
         )
     else:
         for moved in plan.aside:
-            say(f"{'move back' if undo else 'set aside'}: {absolute(moved)}")
+            say(f"{'move back' if undo else 'move to .ckptfs-aside'}: {absolute(moved)}")
         for pointer in plan.rewritten:
             say(f"rewrite: {absolute(pointer)}")
         if dry_run or undo:
@@ -108,7 +110,7 @@ def rollback(checkpoint: str, dry_run: bool, undo: bool, timeout_s: float, as_js
             place = f"; newer ones are in {absolute(folder)}, and {expiry}" if folder else ""
             say(f"{absolute(plan.chosen[0])} is the newest checkpoint{place}")
     if pending:
-        say_error(f"timed out: the object store follows in the background; it lacks {pending}")
+        say_error(f"timed out: the store follows in the background; it lacks {pending}")
     return EXIT_TIMED_OUT if pending else 0
 
 

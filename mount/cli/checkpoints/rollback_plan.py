@@ -234,7 +234,7 @@ class RollbackPlanner:
                 None,
             )
             if old is not None and not is_tracker(key):
-                plan.warnings.append(f"{pointer} names {old.label}, which moves aside")
+                plan.warnings.append(f"{pointer} names {old.label}, which moves to .ckptfs-aside")
             elif old is not None:
                 new = _seen_from(pointer, chosen)
                 changed = retarget(key, text, old, new) or without_newer(

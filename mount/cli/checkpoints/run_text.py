@@ -31,8 +31,8 @@ def headline(status: RunStatus) -> tuple[str, str]:
     one, every = status.risk_node, status.risk_all_nodes
     if every is not None and every.is_newest_safe:
         if (rest := _risk_text(status, every)) != "nothing":
-            return f"{subject} is in the object store; at risk: {rest}", ""
-        return f"safe, {subject} is in the object store", "green"
+            return f"{subject} is in the store; at risk: {rest}", ""
+        return f"safe, {subject} is in the store", "green"
     if one is not None and one.is_newest_safe:
         limit = "the end of the allocation" if status.is_job else "of all"
         return f"{subject} survives the loss of a node, but not {limit}", ""
@@ -52,7 +52,7 @@ def facts(status: RunStatus) -> Iterator[tuple[str, str]]:
     yield "survives a node", _save_text(status.survives_node)
     yield (
         "in the store",
-        _save_text(status.in_store) if status.has_store else "there is no object store",
+        _save_text(status.in_store) if status.has_store else "there is no store",
     )
     if status.newest is not None:
         one, every = (

@@ -124,7 +124,7 @@ def save_rows(costs: RunCosts) -> list[tuple[str, str, str]]:
     if size := saves.size_bytes:
         rows.append(("size", size_text(int(size.median)), size_text(int(size.max))))
     for name, spread in (
-        ("length", saves.length_s),
+        ("duration", saves.length_s),
         ("then until replicated", saves.replicated_s),
         ("then until durable", saves.durable_s),
     ):

@@ -88,7 +88,7 @@ async def do_prefetch(node: Node, request: PrefetchRequest, job: Job) -> Process
     size_bytes = (arena.total_space() if arena.overflow is None else arena.space()).size_bytes
     if total_bytes > size_bytes:
         raise CkptfsError(
-            f"{total_bytes} bytes to download do not fit into the arena of {size_bytes} bytes; choose fewer files, "
+            f"{total_bytes} bytes to download do not fit into the cache of {size_bytes} bytes; choose fewer files, "
             "or remount with a larger --size"
         )
     return await process_files(job, wanted, fetcher.ensure_cached)

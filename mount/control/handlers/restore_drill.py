@@ -69,15 +69,15 @@ class RestoreDrillJob:
                 return found
             if found.has_contents_of(expected):
                 return found
-            text = f"the object store has version {found.version}, the newest is {expected.version}"
+            text = f"the store has version {found.version}, the newest is {expected.version}"
             if found.version is None or found.version >= expected.version:
-                text = "the object store has other contents than the mount"
+                text = "the store has other contents than the mount"
             return found._replace(outcome=OLD, text=text)
 
         self._counts.files = len(stored | known.keys())
         for each in wanted:
             if each.key not in stored:
-                text = "not in the object store"
+                text = "not in the store"
                 await self._done(DrillResult(each.key, MISSING, text, each.size))
                 self._counts.done += 1
         return await self._read_all(key, rows, read)

@@ -21,7 +21,7 @@ async def do_verify(node: Node, request: VerifyRequest, job: Job) -> ProcessedFi
     if request.source == "peers":
         return await _drill_peers(node, request.path, job)
     if node.store is None or node.verifier is None:
-        in_cluster = "this mount has no object store to compare with; to check copies on other nodes, pass --from peers"
+        in_cluster = "this mount has no store to compare with; to check copies on other nodes, pass --from peers"
         raise Unsupported(NO_STORE if node.cluster is None else in_cluster)
     list_store = node.core.only_reads_store or not request.source
     files = await _files(node, request.path, list_store=list_store)

@@ -52,7 +52,7 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
     elif not node.core.only_reads_store:
         node.require_uploads()
     began_s = trio.current_time()
-    reason = "etcd, the object store or the elected node has not answered in time"
+    reason = "etcd, the store or the elected node has not answered in time"
     answer = _unconfirmed(request, reason)
     with trio.move_on_after(max(_timeout_s(request) + OVERTIME_S, MIN_WAIT_S)):
         answer = await _after_other_writers(node, wait, request, job)

@@ -49,7 +49,7 @@ def recover_quorum(state: StateDir, *, force: bool = False) -> None:
         hosts = ", ".join(member.host for member in members)
         raise CkptfsError(
             f"this node is not a member of etcd: run the command on one of {hosts}; if all are lost, create a new "
-            "cluster on the same object store"
+            "cluster on the same store"
         )
     try:
         with state.locked():

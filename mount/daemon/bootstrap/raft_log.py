@@ -55,7 +55,7 @@ def _newest_first(path: Path) -> Iterator[_Record]:
 
         def read(start: int, size: int, end: int) -> _Record:
             if end > os.fstat(file.fileno()).st_size:
-                raise InvalidMessage("a record is cut off")
+                raise InvalidMessage("a record is truncated")
             fields = _RECORD.decode(os.pread(file.fileno(), size, start))
             return _Record(
                 end, fields.get("type", 0), fields.get("crc", 0), fields.get("data", b"")

@@ -53,7 +53,8 @@ class NodeHealth:
         if self._names.lacks_etcd and not self._names.metadata.is_offline:
             line = (
                 f"the job's etcd has not answered for {membership.outage_s:.0f} s, so calls wait: check whether "
-                "a node is stopped or cut off; if one is dead, send the job SIGTERM, and this node stores its copies"
+                "a node is stopped or unreachable; if one is dead, send the job SIGTERM, "
+                "and this node uploads its copies"
             )
             return [line]
         silent_s = membership.silent_s()

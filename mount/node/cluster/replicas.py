@@ -161,7 +161,7 @@ class ClusterReplicas:
                     return sources.checksums_of(ino, version).get(offset, b"")
                 case messages.Poll():
                     if uploader is None:
-                        raise messages.Refused("this node has no object store", retry=True)
+                        raise messages.Refused("this node has no store", retry=True)
                     return await uploader.answer(question)
 
         def is_urgent() -> bool:

@@ -133,7 +133,7 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
         if isinstance(missing, WaitAnswer):
             return _with_progress(node, missing, key)
         if lost := uploads.object_check.lost(missing):
-            text = "lost: neither the object store nor a live node has it"
+            text = "lost: neither the store nor a live node has it"
             raise StoreError(f"{visible(lost[0], node.vfs.index, 'key')}: {text}")
         if not missing and requeued == uploads.object_check.requeued:
             return WaitAnswer()

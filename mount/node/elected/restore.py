@@ -72,7 +72,7 @@ async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
     if not keys and node.core.paths.find(key) is not None:
         raise CkptfsError("exists already")
     if not keys:
-        raise CkptfsError("neither the mount nor the object store has it")
+        raise CkptfsError("neither the mount nor the store has it")
     require_own(os.getuid())
     if not imports:
         raise CkptfsError("another program has added it to the store; restore it without --to")
@@ -92,11 +92,11 @@ async def _restore(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
         return await _import(node, key, imports=imports)
     require_own_objects(node.vfs.index, objects)
     if differences.count(key):
-        raise CkptfsError("it is being changed in the object store; try again")
+        raise CkptfsError("it is being changed in the store; try again")
     checked = await uploads.object_check.check(objects)
     if checked.missing or checked.unknown:
         error = next(iter(checked.unknown.values()), "it was deleted or replaced there")
-        raise CkptfsError(f"the object store does not have all of it: {error}")
+        raise CkptfsError(f"the store does not have all of it: {error}")
     require_own_objects(node.vfs.index, objects)  # the directories may have changed
     directory, name = posixpath.split(key)
     parent = await _restore_directory(node, directory)

@@ -85,7 +85,7 @@ def release(store: ObjectStore, run: RunDir) -> None:
                 release_ended(store, _owner_id(run))
             return
         except _ERRORS as error:
-            problem = f"cannot release the claim on {store.describe()}: {error}"
+            problem = f"cannot release the ownership lease on {store.describe()}: {error}"
     say_warnings([f"{problem}; the next job may have to wait"])
 
 

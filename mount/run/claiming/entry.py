@@ -290,7 +290,7 @@ class JobEntry:
 
 def bare_line(directory: Path, why: str, verb: str = "running") -> str:
     """Returns the line of a job without a mount. *why*: cause and remedy."""
-    return f"{verb} directly on {directory}, without a mount or any protection by ckptfs, because {why}"
+    return f"{verb} on the bare directory {directory}, without a mount or any protection by ckptfs, because {why}"
 
 
 def _cannot_join(obstacle: str) -> CkptfsError:

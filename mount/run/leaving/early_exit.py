@@ -26,7 +26,7 @@ TOGETHER_S = 2.0  # most ranks fail within this time of each other, and then all
 SIGNAL_S = 5.0  # until the other nodes have got the same signal, and said so
 TURN_S = 10.0  # one exit is enough for most launchers, and each further one moves more files
 LOOK_S = 0.5
-STUCK = "the last whole save cannot be uploaded while other ranks overwrite it"
+STUCK = "the last complete save cannot be uploaded while other ranks overwrite it"
 
 
 class EarlyExit:

@@ -132,7 +132,7 @@ def reserved(run: RunDir, patience_s: float = 0) -> Iterator[int]:
             pause_start(LOCK_POLL_S)
         if running_fd is None:
             raise MountBusy(
-                f"{run.name}: another `ckptfs run` on this node has the same object store or name; "
+                f"{run.name}: another `ckptfs run` on this node has the same store or name; "
                 f"start all tasks with one srun or mpirun, wait until it ends, or choose another --durable; "
                 f"{UNKNOWN_LAUNCHER}"
             )

@@ -35,7 +35,7 @@ def start_line(
     lane = report.get("lane", "unknown")
     if lane != "passthrough" and preloads and has_lane(run.arena):
         lane = "direct"
-    line += f"{' each' * (nodes > 1)}, in the {lane} lane"
+    line += f"{' each' * (nodes > 1)} (I/O path: {lane})"
     if settings.durable and str(directory) != settings.store_directory:
         line += f"; the store is {settings.durable}"
     if settings.read_only:
@@ -69,7 +69,7 @@ def unwritten_line(run: RunDir, directory: Path) -> str:
 def restart_line(run: RunDir, command: str) -> str:
     """Says what a failed job leaves to its next start. *command* uploads that."""
     remedy = f"in RAM for the restart; if no job follows, run: {command}"
-    answers = [f"the newest changes may not be stored, and stay {remedy}"]
+    answers = [f"the newest changes may not be in the store, and stay {remedy}"]
 
     def search() -> None:
         with contextlib.suppress(CkptfsError, OSError):
@@ -79,7 +79,7 @@ def restart_line(run: RunDir, command: str) -> str:
             newest = max(left, key=lambda change: (change.size_bytes > 0, change.since_ns))
             size = size_text(sum(change.size_bytes for change in left))
             changes = f"{count_text(len(left), 'change')} ({size}, the newest: {newest.key})"
-            answers.append(f"not stored: {changes}; the files stay {remedy}")
+            answers.append(f"not in the store: {changes}; the files stay {remedy}")
 
     # only the elected node knows the uploads, and it may be dead
     thread = threading.Thread(target=search, daemon=True)
@@ -115,7 +115,7 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
     thread = threading.Thread(target=search, daemon=True)
     thread.start()
     thread.join(SEARCH_S)
-    return f"newest stored checkpoint: {answers[-1]}"
+    return f"newest durable checkpoint: {answers[-1]}"
 
 
 def _last_kept(run: RunDir, wait_s: float) -> list[str]:

@@ -229,7 +229,7 @@ def test_without_a_whole_checkpoint_the_log_says_why(nodes):
     Numbered().save([two.path], 1, TOO_LARGE_TO_COPY)
     two.kill_supervisor()
     wait_for_recovery(one)
-    assert "no earlier save is known; set aside" in one.log()
+    assert "no earlier save is known; moved to" in one.log()
     assert os.listdir(one.path / "numbered") == []
 
 

@@ -144,6 +144,6 @@ def test_commands_in_a_cluster_without_an_object_store(nodes: NodeMaker) -> None
     assert "node a: 2 nodes" in status
     for command in ("persist", "unsaved"):
         refused = one.cli(command, str(one.path), check=False)
-        assert "no object store" in refused.stderr
+        assert "no store" in refused.stderr
     late = one.cli("wait", str(one.path), "--until", "durable", check=False)
-    assert "no object store" in late.stderr
+    assert "no store" in late.stderr

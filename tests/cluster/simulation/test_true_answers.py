@@ -45,7 +45,7 @@ async def promised(node, command, files, victim):
         newest = status.newest
         return below(files, newest.path if newest.numbers else f"run/{newest.name}")
     if command == "ls":
-        words = ("object store", "2 nodes", "3 nodes") if victim else "object store"
+        words = ("store", "2 nodes", "3 nodes") if victim else "store"
         rows = [row for row in await rows_of(node, "run") if _kept_in(row.safety).startswith(words)]
         return {path for row in rows for name in row.names for path in below(files, f"run/{name}")}
     if command == "wait":

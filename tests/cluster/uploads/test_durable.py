@@ -377,7 +377,7 @@ def test_node_with_another_object_store_is_refused(
 ) -> None:
     nodes.add("a")
     (tmp_path / "other").mkdir()
-    expected = f"this cluster uses the object store file://{store}: mount with"
+    expected = f"this cluster uses the store file://{store}: mount with"
     for options in ((), ("--durable", f"file://{tmp_path / 'other'}")):
         nodes.options = options
         with pytest.raises(AssertionError, match=re.escape(expected)):

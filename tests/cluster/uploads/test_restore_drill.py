@@ -69,7 +69,7 @@ def test_restore_drill_reads_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     done = one.cli("verify", "--from", "peers", str(one.path / "run"), check=False)
     assert done.returncode == 1
     done = one.cli("verify", "--from", "durable", str(one.path), check=False)
-    assert "no object store" in done.stderr
+    assert "no store" in done.stderr
 
 
 def test_verify_names_files_that_only_other_nodes_have(nodes: NodeMaker, store: Path) -> None:

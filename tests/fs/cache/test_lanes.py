@@ -104,7 +104,7 @@ def test_all_ranks_get_passthrough_after_a_save(make_mount: MakeMount, disk: Dis
     for names in saves(2):
         with saving(mount, names) as plain:
             assert not plain
-    assert "plain lane" not in mount.cli("status", str(mount.path)).stdout
+    assert "plain I/O path" not in mount.cli("status", str(mount.path)).stdout
 
 
 def test_all_ranks_get_passthrough_after_a_load(make_mount: MakeMount, disk: Disk) -> None:
@@ -142,9 +142,9 @@ def test_status_says_why_writers_use_the_plain_lane(make_mount: MakeMount, disk:
     (mount.path / "step_1").write_bytes(bytes(40 << 20))
     with saving(mount, ["new", "step_2"]) as plain:  # a writer after step_2 would wait for it
         assert plain == {"no_space": 1, "unknown_size": 1}
-        assert "plain lane: 2 of 2" in status()
+        assert "plain I/O path: 2 of 2" in status()
     assert "since the worker started: 2 (1 because" in (text := status())
-    assert "1 because the arena has no room" in text
+    assert "1 because the cache has no room" in text
     with open(mount.path / "other", "wb") as file:
         mount.wait_new_worker(mount.kill_worker())
         os.write(file.fileno(), b"x")

@@ -165,4 +165,4 @@ def test_directories_of_one_job_are_one_run():
 @pytest.mark.parametrize("data", [b"", b"\x01junk", pack([{"directory": "", "uid": -1}])])
 def test_a_damaged_history_is_ignored(data, caplog):
     assert archive.decode_runs(data) == []
-    assert "ignoring a stored history" in caplog.text
+    assert "ignoring a history" in caplog.text

@@ -79,7 +79,7 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path,
     assert outcomes[f"{run.name}/step-1/__1_0.distcp"] == "damaged"
     assert outcomes[f"{run.name}/step-1/.metadata"] == "ok"
     shown = mount.cli("verify", "--from", "durable", str(run), check=False).stdout
-    assert "not in the object store" in shown
+    assert "not in the store" in shown
     assert "1 damaged, 1 missing" in shown
     assert "read from durable alone, with the formats DCP, safetensors" in shown
     assert shown.splitlines()[-1].startswith("verified 4 files")
@@ -120,7 +120,7 @@ def test_drill_names_a_missing_store_or_node(mount: Mount) -> None:
     plain = Mount.start()
     try:
         done = plain.cli("verify", "--from", "durable", str(plain.path), check=False)
-        assert (done.returncode, "no object store" in done.stderr) == (1, True)
+        assert (done.returncode, "no store" in done.stderr) == (1, True)
     finally:
         plain.close()
 

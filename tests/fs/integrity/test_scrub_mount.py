@@ -146,7 +146,7 @@ def test_damage_without_an_intact_copy_is_reported(make_mount: MakeMount, tmp_pa
     # a mount without an object store has no checksums to compare with
     plain = make_mount()
     refused = plain.cli("scrub", str(plain.path), check=False)
-    assert (refused.returncode, "no object store" in refused.stderr) == (1, True)
+    assert (refused.returncode, "no store" in refused.stderr) == (1, True)
 
 
 WRITER = """

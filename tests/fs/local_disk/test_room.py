@@ -99,5 +99,5 @@ def test_a_passthrough_file_that_fills_ram_is_logged(make_mount, tmp_path):
     assert "ENOSPC" not in mount.log()
     with pytest.raises(OSError, match="No space"):
         save(mount.path / "step_3.pt", 40 * MIB)
-    assert "step_3.pt: the arena is full" in mount.log()
+    assert "step_3.pt: the cache is full" in mount.log()
     assert is_intact(save(mount.path / "step_4.pt", 40 * MIB), 40 * MIB)

@@ -112,7 +112,7 @@ def test_replaced_owner_stops_uploading(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_no_change_before_the_store_is_claimed() -> None:
     made = Ownership(MemoryStore(), Owner("mine", "mount /run/a"))
-    with pytest.raises(StoreError, match="not claimed yet"):
+    with pytest.raises(StoreError, match="no ownership lease yet"):
         OwnedStore(MemoryStore(), made).put("f", b"1", {})
 
 

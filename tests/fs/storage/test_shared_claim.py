@@ -51,7 +51,7 @@ def require_sharing(store, old, new):
 def test_job_shows_its_return_before_it_writes(store):
     old, new = silent_job(store), job(store, "new")
     assert new.expects_return() and not (new.is_shared() or new.has_company() or new.warnings())
-    with pytest.raises(StoreError, match="taking the claim back") as error:
+    with pytest.raises(StoreError, match="taking the ownership lease back") as error:
         write(store, old)
     assert not isinstance(error.value, StoreRefused)
     require_sharing(store, old, new)

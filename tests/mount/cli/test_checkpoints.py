@@ -201,7 +201,7 @@ def test_checkpoints_in_the_store_are_checked_without_download(mount: Mount, run
     assert rows["step_9.pt"] == ["yes", "no", "0", "yes"]
     assert rows["step_19.pt"] == ["no", "no", "0", "yes"]
     assert below == [
-        "step_19.pt is not complete: it is cut off: the zip directory at the end is missing"
+        "step_19.pt is not complete: it is truncated: the zip directory at the end is missing"
     ]
     entries = json.loads(mount.cli("ls", str(run), "--json").stdout)["entries"]
     assert {entry["memory_bytes"] for entry in entries} == {0}
@@ -232,7 +232,7 @@ def test_a_checkpoint_is_as_safe_as_its_least_safe_file(mount: Mount, run: Path)
         assert [re.split(" {2,}", line.strip())[2:] for line in (lines[0], *lines[4:7])] == [
             ["complete", "kept in", "name"],
             ["yes", "this node only, no upload", "step_1/"],
-            ["yes", "object store", "step_2/"],
+            ["yes", "store", "step_2/"],
             ["no", "this node only, upload next", "step_10/"],
         ]
         assert below == ["step_10 is not complete: __0_0.distcp: it is being written"]
@@ -241,7 +241,7 @@ def test_a_checkpoint_is_as_safe_as_its_least_safe_file(mount: Mount, run: Path)
     lost = "step_1: complete; only in the memory of this node: lost if the node reboots"
     assert below == [lost]
     mount.cli("wait", str(run / "step_10"), "--timeout", DEADLINE, "-q")
-    assert table(mount, run / "latest")[1] == ["step_10: complete; stored in the object store"]
+    assert table(mount, run / "latest")[1] == ["step_10: complete; durable in the store"]
     (run / f"long-{'name' * 20}").touch()  # only this line is too long for a terminal
     widths = sorted(map(len, mount.cli("ls", str(run)).stdout.splitlines()))
     assert widths[-2] <= 80 < widths[-1]

@@ -288,7 +288,7 @@ def test_leftovers_are_reported_with_advice(make_mount):
     _, findings = doctor_command(str(mount.path), env=mount.env)
     assert not [f for f in findings if f["check"] == "leftovers" and mount.name in f["advice"]]
     assert [f["found"] for f in findings if f["check"] == "mountpoint"] == [
-        f"{mount.path}: mounted, {mount.lane} lane"
+        f"{mount.path}: mounted (I/O path: {mount.lane})"
     ]
 
     mount.kill_supervisor()

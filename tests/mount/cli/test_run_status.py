@@ -68,7 +68,7 @@ def test_uploaded_run_is_safe_and_shows_the_time_of_saves(mount):
         file.write(archive())
     mount.cli("wait", str(mount.path / "safe"))
     shown, run = text_of(mount, "safe"), run_of(mount, "safe")
-    assert "safe, the newest save is in the object store" in shown
+    assert "safe, the newest save is in the store" in shown
     assert "at risk nothing" in shown and "saves took" in shown
     assert names_of(run) == ["step_2"] * 3
     assert run["save_s"][-1] >= 0.25
@@ -164,8 +164,8 @@ def test_only_a_directory_below_the_mountpoint_is_a_run(mount):
     assert "the file is not complete step_7.pt" in text_of(mount, "step_7.pt")
     save(mount, "notes.txt", b"text")
     mount.cli("wait", str(mount.path / "notes.txt"))
-    assert "safe, the file is in the object store" in text_of(mount, "notes.txt")
-    assert "scrub" not in text_of(mount, "") and "lane" not in text_of(mount, "").split()[:8]
+    assert "safe, the file is in the store" in text_of(mount, "notes.txt")
+    assert "scrub" not in text_of(mount, "") and "I/O" not in text_of(mount, "").split()[:8]
     assert "scrub" in mount.cli("status", "-v").stdout
 
 

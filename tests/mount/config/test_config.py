@@ -148,7 +148,7 @@ def test_errors_name_the_file_and_allowed_values(tmp_path: Path, toml: str, mess
 @pytest.mark.parametrize(
     ("toml", "message"),
     [
-        ('[[rules]]\npath = "a"', "rule 1 needs an object store"),
+        ('[[rules]]\npath = "a"', "rule 1 needs a store"),
         ('[s3]\nregion = "x"', "\\[s3\\] is set, but durable is not"),
         ('durable = "file:///t"\n[s3]\nregion = "x"', "but durable is 'file:///t'"),
         ("replicas = 2", "replicas = 2 needs other nodes: set cluster"),

@@ -101,11 +101,11 @@ def test_restore_reports_why_it_fails(mount: Mount, disk: Disk) -> None:
     assert refused.returncode == 1 and "exists already" in refused.stderr
     missing = mount.path / "runs" / "none" / "step_3"
     refused = mount.cli("restore", str(missing), check=False)
-    assert "neither the mount nor the object store has it" in refused.stderr
+    assert "neither the mount nor the store has it" in refused.stderr
     assert not missing.parent.exists()
     wait(mount)
     shutil.rmtree(step)
     wait(mount)
     (disk.path / "runs" / "step_2" / "model.pt").unlink()
     refused = mount.cli("restore", str(step), check=False)
-    assert "the object store does not have all of it" in refused.stderr
+    assert "the store does not have all of it" in refused.stderr

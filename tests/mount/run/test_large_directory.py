@@ -44,7 +44,7 @@ def test_warm_start_keeps_the_names_that_no_job_has_used(site, nodes):
     names = "find . -name .ckptfs-tier -prune -o -print | sort"
     assert bare(site.store, names) == bare(site.base / "control", names)
     output = "".join(task.whole_output for task in site.tasks)
-    assert f"newest stored checkpoint: {site.store}/run/step_3\n" in output
+    assert f"newest durable checkpoint: {site.store}/run/step_3\n" in output
 
 
 @long

@@ -26,7 +26,7 @@ from tests.support.waiting import PROGRAM_S, wait_until
 pytestmark = [pytest.mark.mount, pytest.mark.services]
 long = pytest.mark.long
 
-BARE, FLAGS = "ckptfs: running directly on", "--nodes COUNT --node-rank RANK"
+BARE, FLAGS = "ckptfs: running on the bare directory", "--nodes COUNT --node-rank RANK"
 HELPERS = """cd run; all() { touch $FLAGS/$1.$ME; until [ $(ls $FLAGS/$1.* | wc -l) = $RANKS ]; do sleep 0.05; done; }
     save() { mkdir -p step_$1; yes $1 | head -c 2000000 > step_$1/rank_$2.data; }
 """

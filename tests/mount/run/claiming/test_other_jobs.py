@@ -20,7 +20,7 @@ pytestmark = pytest.mark.mount
 long, with_etcd = pytest.mark.long, pytest.mark.services
 
 WHERE = 'cd "$CKPTFS_DIR"; if mountpoint -q .; then echo on-mount; else echo on-bare; fi'
-DIRECTLY = "running directly on"
+DIRECTLY = "running on the bare directory"
 
 
 def srun(

@@ -96,7 +96,7 @@ def test_launcher_ends_the_step_after_one_exit(site, number):
     assert all(task.wait() for task in others)
     for task in site.start_step(dict.fromkeys("cab", READ), step=1):
         assert "2" in task.succeeds().splitlines()
-    assert "newest stored" not in "".join(task.whole_output for task in others)
+    assert "newest durable" not in "".join(task.whole_output for task in others)
 
 
 @with_etcd

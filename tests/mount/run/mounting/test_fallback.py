@@ -90,7 +90,7 @@ def test_interrupted_upload_is_completed_before_the_command(site):
     write_record(store, f"{INTENTS}1.json", Intent(1, (), changes, is_whole=True))
     script = 'cd "$CKPTFS_DIR"; ckptfs wait step_1; ls step_1'
     first, *lines = start(site, "b", can_mount=False, script=script).succeeds().splitlines()
-    assert "running directly" in first and {"model", "optim"} <= {*lines}
+    assert "running on the bare directory" in first and {"model", "optim"} <= {*lines}
     assert site.is_released()
 
 

@@ -43,8 +43,8 @@ def test_healthy_job_gets_a_start_and_an_end(site, home, newest):
     assert task.succeeds() == ""
     first, second, *_ = task.whole_output.splitlines()
     assert first.startswith(f"ckptfs: serving {site.store} on 1 node, with up to 256.0 MiB")
-    assert "in the direct lane; saves get no replica and are uploaded" in first
-    assert second == f"ckptfs: newest stored checkpoint: {site.store}/{newest}"
+    assert "(I/O path: direct); saves get no replica and are uploaded" in first
+    assert second == f"ckptfs: newest durable checkpoint: {site.store}/{newest}"
     assert not kept_logs(site)
 
 
@@ -74,7 +74,7 @@ def test_last_lines_of_a_reader_a_new_run_and_a_moved_directory(site):
     assert f"step_901; the last save of this job has {site.store}/step_2/" in output_of(saves(2))
     wait = f'{sys.prefix}/bin/ckptfs wait "$CKPTFS_DIR"'
     output = output_of(saves(1, "step_99{}") + f"{wait}; mv {site.store} {site.base}/moved")
-    assert "newest stored checkpoint: unknown" in output
+    assert "newest durable checkpoint: unknown" in output
 
 
 @pytest.mark.mount

@@ -80,7 +80,7 @@ def test_restart_says_that_a_first_save_was_lost_with_its_node(site):
     kill(until_ready(site, tasks))
     listing = 'echo found $(ls "$CKPTFS_DIR") only'
     output = finds(site.start_step(dict.fromkeys("ac", listing), step=1), "only")
-    assert "no earlier save is known; set aside" in output
+    assert "no earlier save is known; moved to" in output
 
 
 def etcd_of(task: Task) -> dict:
