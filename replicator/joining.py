@@ -205,7 +205,8 @@ async def take_arena_number(etcd: Etcd) -> int:
         last, txn = await _read_last_number(etcd)
         if last + 1 >= MAX_ARENAS:
             raise WrongCluster(
-                f"the cluster has had {last} caches of nodes, which is the maximum: create a new cluster"
+                f"nodes have joined the cluster {last} times with an empty cache, which is the maximum: "
+                "create a new cluster"
             )
         if (await etcd.txn(txn.put(MOUNTS_KEY, b"%d" % (last + 1)))).succeeded:
             return last + 1

@@ -133,9 +133,9 @@ def report_lines(report: TrialReport) -> list[str]:
     ]
     table = table_lines((f"median of {rounds}", "without ckptfs", "with ckptfs"), rows, (1, 2))
     files = f"{size_text(memory.needed_bytes)} for files (at least {size_text(memory.least_bytes)})"
+    job = f"a checkpoint of {settings['size']}, {tasks} on {nodes}"
     return [
-        f"{settings['directory']}: a checkpoint of {settings['size']}, {tasks} on {nodes} "
-        f"(I/O path: {settings['lane']})",
+        f"{settings['directory']}: {job} (I/O path: {settings['lane']})",
         "",
         *([*table, ""] if memory.holds_a_save else []),
         f"RAM needed on each node: {files}, and {size_text(memory.own_bytes)} for ckptfs",
