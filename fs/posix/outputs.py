@@ -100,7 +100,8 @@ def is_output(file: Conduct) -> bool:
             file.is_synced and not is_fast and (file.busy_s >= REST_S or file.kept_bytes > 0)
         )
         goes_on |= is_continued and age_s >= SLOW_SAVE_S
-        return goes_on or (is_new and age_s >= patience_s)
+        is_left_open = file.is_synced and file.rest_s >= FLUSH_S + SLOW_SAVE_S
+        return goes_on or (is_new and (is_left_open or age_s >= patience_s))
     if file.size <= file.kept_bytes:  # a save in place may only have stalled
         return age_s >= FLUSH_S + SLOW_SAVE_S
     return True

@@ -114,13 +114,13 @@ class OpenSnapshots:
     # steps
 
     async def pause(self, order_id: int) -> list[InodeNumber]:
-        """Begins the pause. Returns the open files that belong into a cut, each of which has a version."""
+        """Begins the pause. Returns the open files that belong into a cut, each with a published version."""
         offered = []
         self._renew(order_id).paused_s = trio.current_time() + PAUSE_S
         for attr in filter(None, map(self._index.attr, self._open_files.writing_inodes())):
             with contextlib.suppress(OSError):
                 if await self._belongs_into_cut(attr):
-                    if not attr.version:
+                    if not self._written.is_published(attr):
                         await self._handles.flush_open(attr.ino)
                     offered.append(self._index.node_ids.ino(attr.ino))
         return offered

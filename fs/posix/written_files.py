@@ -98,6 +98,10 @@ class WrittenFiles:
         """Returns a name of a file; "" if it was deleted, or another node has replaced it."""
         return next(iter(ObjectKeys(self._index).keys(ino)), "")
 
+    def is_published(self, attr: Attr) -> bool:
+        """Returns whether all nodes know a version of a file. That of an ftruncate(2) stays on its node."""
+        return attr.version > 0 and self._catalog.is_published(attr)
+
     def note_open(self, attr: Attr) -> None:
         """Notes a writer, before the open files count it. A file that grows with each open keeps its history."""
         before, stamp = self._files.get(attr.ino), Stamp(attr.size, attr.mtime_ns)

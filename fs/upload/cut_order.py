@@ -32,7 +32,7 @@ from fs.upload.synced_order import (
 REWRITE_NS = 30 * 10**9  # for a synced file that was emptied to get its next contents
 SPACE_S = 3.0  # for early deletions to make room for weights
 BEING_WRITTEN = UploadDecision(UploadAction.HOLD, "it is being written")
-LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the object store has its contents")
+LOST = UploadDecision(UploadAction.HOLD, "neither a node nor the store has its contents")
 _OPEN = UploadDecision(UploadAction.HOLD, "it is open, and is uploaded at intervals")
 _NAMES_PART = UploadDecision(UploadAction.HOLD, "it names a checkpoint that is still changing")
 
