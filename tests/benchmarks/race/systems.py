@@ -292,7 +292,7 @@ class S3fs(System):
 JOBS = {
     measures.USER: UserJob,
     "no huge pages": SmallPagesJob,
-    "plain lane": PlainJob,
+    "plain path": PlainJob,
     measures.ROOT: RootJob,
 }
 ON_ONE_NODE = JOBS | {"with uploads": UploadingJob, "/dev/shm": Shm, "bare directory": Bare}
