@@ -18,6 +18,7 @@ FAULTS = {
     ),
     4960: "a new mount sets a synced save aside, and says so",
     4986: "a first save is lost before its copy, and gives EIO",
+    7279: "the newest checkpoint of a rotation passes the one that it replaces",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 
