@@ -97,14 +97,16 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
         with contextlib.suppress(CkptfsError, OSError):
             # a search would import data sets, and the runs of other jobs
             is_large = settings.store_directory and is_large_directory(DirectoryStore(store))
-            newest = (
-                _last_kept(run, MANIFEST_S * is_uploaded)
+            newest, more_files = (
+                (_last_kept(run, MANIFEST_S * is_uploaded), 0)
                 if is_large
                 else _newest_stored(run, began_ns)
             )
             paths = [f"{store}/{path}" for path in newest]
             if settings.store_directory and not all(map(os.path.lexists, paths)):
                 return  # the user has just moved or deleted it
+            if more_files:
+                paths[0] += f" and {count_text(more_files, 'more file')}"
             if paths:
                 answers.append("; the last save of this job has ".join(paths))
             elif is_uploaded and not is_large:
@@ -133,12 +135,15 @@ def _last_kept(run: RunDir, wait_s: float) -> list[str]:
     return [path_of(key if group is None else group.entry)]
 
 
-def _newest_stored(run: RunDir, began_ns: int) -> list[str]:
-    """Returns the stored save that `ckptfs status` names, and a file of the job's last if that is another one."""
+def _newest_stored(run: RunDir, began_ns: int) -> tuple[list[str], int]:
+    """Returns the stored save that `ckptfs status` names, and a file of the job's last if that is another one.
+
+    Also returns `more_files` of that save: optimizer.pt alone is no checkpoint.
+    """
     from mount.cli.checkpoints.run_status import run_status  # slow to import
 
     if (save := run_status(run, ".", has_store=True).in_store) is None:
-        return []
+        return [], 0
     # under fixed names, the path is that of the directory
     name = "" if save.numbers else os.path.basename(save.name)
     paths = [os.path.normpath(os.path.join(save.path, name))]
@@ -146,4 +151,4 @@ def _newest_stored(run: RunDir, began_ns: int) -> list[str]:
         kept = ask_worker(run, CheckpointsRequest(b"", timeout_s=0, with_tiers=True)).kept
         own = sorted((one.stored.saved_ns, one.stored.key) for one in kept)
         paths += [path_of(key) for saved_ns, key in own[-1:] if saved_ns >= began_ns]
-    return paths
+    return paths, save.more_files

@@ -49,6 +49,23 @@ def test_healthy_job_gets_a_start_and_an_end(site, home, newest):
 
 
 @pytest.mark.mount
+def test_one_file_of_a_save_is_not_called_the_checkpoint(site):
+    task = site.start(saves(1, ".") + 'cd "$CKPTFS_DIR"; cp model.pt optimizer.pt')
+    task.succeeds()
+    assert ".pt and 1 more file\n" in task.whole_output
+
+
+@pytest.mark.mount
+def test_log_of_a_direct_job_names_no_other_io_path(site):
+    task = site.start("echo ready; await end", "--force-plain")
+    task.until_printed("ready")
+    (log,) = task.node.run_dir.glob("job-*/log")
+    assert "(I/O path: direct)" in task.whole_output and "(no passthrough: " in log.read_text()
+    site.flag("end")
+    task.succeeds()
+
+
+@pytest.mark.mount
 def test_empty_first_save_is_no_checkpoint(site):
     task = site.start('false > "$CKPTFS_DIR/last.pt"')
     assert task.wait() == 1 and "/last.pt" not in task.whole_output
