@@ -101,7 +101,7 @@ class IntervalAdvice(msgspec.Struct):
 
 
 class RunCosts(msgspec.Struct):
-    """*running_s*: the length of *alive*. *events*: the saves."""
+    """*running_s*: the length of *alive*. *events*: the saves. *last_uploads_s*: each job's wait at its end."""
 
     running_s: float
     is_running: bool
@@ -111,6 +111,7 @@ class RunCosts(msgspec.Struct):
     alive: list[Period]
     events: list[SaveEvent]
     resumes: list[Resume]
+    last_uploads_s: list[float]
 
     @property
     def lost_s(self) -> float:
@@ -159,7 +160,10 @@ def costs_of(run: RunHistory, since_ns: int = 0, mtbf_s: float | None = None) ->
     advice = _advise(recent, costs, mtbf_s or seen_s, is_given=mtbf_s is not None)
     loads = (load for load in run.loads if load.ended_ns >= since_ns)
     resumes = [Resume(load.ended_ns, load.step, _source_of(load)) for load in loads]
-    return RunCosts(running_s, run.is_running, costs, failures, advice, alive, events, resumes)
+    uploads_s = [(end - start) / 1e9 for start, end in run.last_uploads if end >= since_ns]
+    return RunCosts(
+        running_s, run.is_running, costs, failures, advice, alive, events, resumes, uploads_s
+    )
 
 
 # saves
@@ -334,7 +338,7 @@ def _failure_costs(
     elif failure.is_doubtful and load is None:
         # No job repeats its work, so it may have finished.
         is_counted = False
-    elif failure.dead_node:
+    if failure.dead_node:
         cause += f"; node {failure.dead_node} died at about that time"
     since_ns = max(since_ns, report_since_ns)
     return FailureCosts(

@@ -117,6 +117,14 @@ class LoadEvent(msgspec.Struct, frozen=True, array_like=True):
     source: Source = Source.UNKNOWN  # the farthest one of its files
 
 
+class JobEnd(msgspec.Struct, frozen=True):
+    """The facts that only `ckptfs run` knows. *silent_nodes*: the job ends before the cluster's verdict on them."""
+
+    began_ns: _Natural
+    last_upload: Period | None = None
+    silent_nodes: frozenset[str] = frozenset()
+
+
 def union(periods: Iterable[Period]) -> list[Period]:
     """Joins the periods that overlap."""
     joined: list[Period] = []
@@ -135,6 +143,7 @@ class RunHistory(msgspec.Struct):
     *since_ns*: earlier events are forgotten. *readers*: the read bits of those who could list it when it was seen last.
     *undone*: for each recovery, the time of the save that it went back to, and its own. *node*: that of its last job,
     if only one has saved. *dropped_ns*: the last sign of life of the other runs that the history has forgotten.
+    *last_uploads*: when `ckptfs run` waited for the store after its command.
     """
 
     directory: str
@@ -150,6 +159,7 @@ class RunHistory(msgspec.Struct):
     undone: list[Period] = []
     node: str = ""
     dropped_ns: _Natural = 0
+    last_uploads: list[Period] = []
 
     @property
     def id(self) -> RunId:
@@ -161,7 +171,7 @@ class RunHistory(msgspec.Struct):
         return self.alive[-1][1] if self.alive else 0
 
     def count_events(self) -> int:
-        periods = len(self.alive) + len(self.undone)
+        periods = len(self.alive) + len(self.undone) + len(self.last_uploads)
         return len(self.saves) + len(self.failures) + len(self.loads) + periods
 
     def count_saves(self, after_ns: int = 0, before_ns: int = 1 << 62) -> int:
@@ -209,6 +219,10 @@ class RunHistory(msgspec.Struct):
 
     def add_undone(self, *periods: Period) -> None:
         self.undone = sorted({*self.undone, *(one for one in periods if one[1] >= self.since_ns)})
+
+    def add_last_uploads(self, *periods: Period) -> None:
+        kept = (period for period in periods if period[1] >= self.since_ns)
+        self.last_uploads = union((*self.last_uploads, *kept))
 
     def add_failure(self, failure: FailureEvent) -> None:
         """Adds a death. Those of the ranks of one job are one failure."""
@@ -263,6 +277,7 @@ class RunHistory(msgspec.Struct):
             self.add_load(load)
         self.add_alive(*other.alive)
         self.add_undone(*other.undone)
+        self.add_last_uploads(*other.last_uploads)
         self.add_partners(other.partners)
 
     # limits
@@ -276,6 +291,7 @@ class RunHistory(msgspec.Struct):
             loads=[load for load in self.loads if load.ended_ns >= since_ns],
             alive=[(max(start, since_ns), end) for start, end in self.alive if end >= since_ns],
             undone=[period for period in self.undone if period[1] >= since_ns],
+            last_uploads=[period for period in self.last_uploads if period[1] >= since_ns],
             since_ns=max(since_ns, self.since_ns),
         )
 
@@ -284,7 +300,8 @@ class RunHistory(msgspec.Struct):
         saves = self._with_sums()
         if len(saves) < len(self.saves):
             return replace(self, saves=saves)
-        times_ns = [save.ended_ns for save in saves] + [end for _, end in self.alive + self.undone]
+        periods = self.alive + self.undone + self.last_uploads
+        times_ns = [save.ended_ns for save in saves] + [end for _, end in periods]
         times_ns += [one.at_ns for one in self.failures] + [one.ended_ns for one in self.loads]
         return self.after(sorted(times_ns)[len(times_ns) // 4] + 1)
 
@@ -316,6 +333,12 @@ def _sum(first: SaveEvent, second: SaveEvent) -> SaveEvent:
         count=first.count + second.count,
         is_extra=first.is_extra and second.is_extra,
     )
+
+
+def busiest_run(runs: Iterable[RunHistory], since_ns: int) -> RunHistory | None:
+    """Returns the run with the most saves since a time; None if no run was alive since."""
+    alive = (run for run in runs if run.seen_ns >= since_ns)
+    return max(alive, key=lambda run: run.count_saves(since_ns), default=None)
 
 
 class MountHistory:

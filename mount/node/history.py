@@ -20,7 +20,7 @@ import trio
 from fs.checkpoints.records import pack, replace
 from fs.errors import CkptfsError
 from fs.history import archive
-from fs.history.events import MountHistory, RunHistory
+from fs.history.events import JobEnd, MountHistory, RunHistory, busiest_run
 from fs.history.observer import Departure, Observer
 from fs.history.places import directories_up
 from fs.history.safe_times import SafeTimes
@@ -56,6 +56,7 @@ class _Term:
         self.observer = observer
         self.safe_times = safe_times
         self.departures: dict[int, Departure] = {}
+        self.left_behind: dict[int, Departure] = {}  # members without which the job ends
         self.members: set[int] = set()  # when the departures were read
         self.updating, self.writing = trio.Lock(), trio.Lock()
         self.has_tried, self.is_due = trio.Event(), trio.Event()
@@ -112,6 +113,18 @@ class Historian:
             with trio.move_on_after(READ_S):
                 await self._write(term)
         return [run.after(0) for run in term.runs()]
+
+    async def note_job_end(self, end: JobEnd) -> None:
+        """Records a job's last upload, and the loss of its silent nodes. Only the history takes these for dead."""
+        if (term := self._term) is None:
+            return
+        for arena, name in self._nodes().items():
+            if name in end.silent_nodes:
+                term.left_behind.setdefault(arena, Departure(self._now_ns(), name))
+        await self._update(term)
+        if end.last_upload and (run := busiest_run(term.runs(), end.began_ns)):
+            run.add_last_uploads(end.last_upload)
+            term.observer.history.trim()
 
     async def leave(self) -> None:
         """Writes the history for the last time. A job that outlives the last node has not failed."""
@@ -173,7 +186,7 @@ class Historian:
         elif (now_ns - self._started_ns) / 1e9 < DOUBT_LEASES * self._core.settings.lease_s:
             active_since_ns = self._started_ns
         changed = await term.observer.update(
-            now_ns, term.departures, active_since_ns, self._nodes()
+            now_ns, term.left_behind | term.departures, active_since_ns, self._nodes()
         )
         term.safe_times.look(self._now_ns())
         directories = term.safe_times.record(history, now_ns - int(WRITE_S * 1e9))

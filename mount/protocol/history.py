@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from fs.history.events import RunHistory
+from fs.history.events import JobEnd, RunHistory
 from mount.protocol.answers import Answer
 from mount.protocol.requests import PathRequest
 
@@ -39,3 +39,4 @@ class HistoryRequest(PathRequest[HistoryAnswer], tag="history"):
 
     is_final: bool = False
     closes: bool = False  # the mount ends next, and records nothing more
+    job_end: JobEnd | None = None

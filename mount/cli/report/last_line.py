@@ -6,6 +6,7 @@ import shlex
 
 from fs.errors import CkptfsError
 from fs.history.costs import costs_of
+from fs.history.events import JobEnd, busiest_run
 from fs.history.joining import join_runs
 from mount.cli.report import words
 from mount.config.settings import Settings
@@ -17,18 +18,17 @@ from mount.system.run_dir import RunDir
 PATIENCE_S = 5.0
 
 
-def last_line(mount: RunDir, settings: Settings, began_ns: int) -> str:
-    """Stores the history, and sums up the run in which a job has saved most since *began_ns*; "" if there is none."""
+def last_line(mount: RunDir, settings: Settings, end: JobEnd) -> str:
+    """Stores the history, and sums up the run in which a job has saved most; "" if there is none."""
     try:
         answer = ask_worker(
-            mount, HistoryRequest(is_final=True, closes=True), patience_s=PATIENCE_S
+            mount, HistoryRequest(is_final=True, closes=True, job_end=end), patience_s=PATIENCE_S
         )
     except (CkptfsError, OSError):
         return ""  # the result of the job does not depend on it
-    runs = [run for run in join_runs(answer.runs) if run.seen_ns >= began_ns]
-    if not runs:
+    runs = [run for run in join_runs(answer.runs) if run.seen_ns >= end.began_ns]
+    if (run := busiest_run(runs, end.began_ns)) is None:
         return ""
-    run = max(runs, key=lambda run: run.count_saves(began_ns))
     costs = costs_of(run)
     line = f"so far, {words.saves_text(costs)}"
     if costs.saves.left_out:
@@ -36,8 +36,11 @@ def last_line(mount: RunDir, settings: Settings, began_ns: int) -> str:
     line += f"; {words.failures_text(costs)}"
     if costs.failures and (node := costs.failures[-1].node):
         line += f" ({'the last ' * (len(costs.failures) > 1)}on node {node})"
-    if costs.resumes and costs.resumes[-1].at_ns >= began_ns:
+    if costs.resumes and costs.resumes[-1].at_ns >= end.began_ns:
         line += f"; this job {words.resume_text(costs.resumes[-1])}"
+    if end.last_upload:
+        began_ns, ended_ns = end.last_upload
+        line += f"; the last upload took {words.seconds_text((ended_ns - began_ns) / 1e9)}"
     if costs.advice is not None and (costs.advice.gain or 0) >= words.SMALL_GAIN:
         line += f"; at this rate, save about every {words.seconds_text(costs.advice.interval_s)}"
     if len(runs) > 1:

@@ -136,6 +136,7 @@ def _run_section(run: ReportedRun) -> Element:
     ]
     failures = _table("table", ("time", "failure", "lost", "restart"), sorted(rows))
     note = f"{words.left_out_text(costs)}. " * bool(costs.saves.left_out) + words.BACKGROUND
+    note = f"{words.last_uploads_text(costs)} {note}".lstrip()
     legend = (_tag("span", _tag(f"i.{kind}"), label) for kind, label in LEGEND.items())
     return _tag(
         "section",

@@ -68,6 +68,7 @@ def _run_lines(run: ReportedRun) -> Iterator[str]:
     )
     if costs.saves.left_out:
         yield from _paragraph(f"{words.left_out_text(costs)}.")
+    yield from _paragraph(words.last_uploads_text(costs))
     if costs.saves.count:
         yield from _table(("", "median", "maximum"), words.save_rows(costs))
         yield from _paragraph(words.BACKGROUND)

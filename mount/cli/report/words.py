@@ -67,6 +67,14 @@ def left_out_text(costs: RunCosts) -> str:
     return f"{count_text(costs.saves.left_out, 'save', 'is')} not counted (undone, or perhaps incomplete)"
 
 
+def last_uploads_text(costs: RunCosts) -> str:
+    """Returns a sentence on the waits at the ends of jobs; "" if none is recorded."""
+    if not (waits_s := costs.last_uploads_s):
+        return ""
+    total = seconds_text(sum(waits_s)) + " in all" * (len(waits_s) > 1)
+    return f"After training, {count_text(len(waits_s), 'job')} waited {total} for the last upload."
+
+
 def cause_text(failure: FailureCosts) -> str:
     if failure.node is None or f"node {failure.node} died" in failure.cause:
         return failure.cause

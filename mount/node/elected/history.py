@@ -47,6 +47,8 @@ async def describe_runs(node: Node, request: HistoryRequest, job: Job) -> Histor
     answer, top, user = HistoryAnswer(), f"{key_of(request.path)}/".lstrip("/"), caller.get()
     runs: list[RunHistory] | None = []
     if node.historian is not None:
+        if request.job_end is not None and user.is_manager:
+            await node.historian.note_job_end(request.job_end)
         runs = await node.historian.current(is_stored=request.is_final and user.is_manager)
         answer.remarks += filter(None, [node.historian.problem])
         if request.closes and user.is_manager and runs is not None:

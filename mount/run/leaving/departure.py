@@ -6,13 +6,14 @@ Invariant: the last node whose daemons end releases the store, unless the upload
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
+from fs.history.events import JobEnd
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
 from mount.console.output import count_text, say_error, say_some, say_warnings
@@ -52,10 +53,12 @@ class JobDeparture:
         self._command = command
         self._options = options
 
-    def after_upload(self, upload: UploadResult, *, keeps: bool, is_unwritten: bool) -> int:
-        """Leaves with all other nodes. *keeps*: the files stay in RAM for the next start."""
+    def after_upload(
+        self, upload: UploadResult, *, keeps: bool, is_unwritten: bool, silent: Iterable[str] = ()
+    ) -> int:
+        """Leaves with all nodes but the *silent* ones. *keeps*: the files stay in RAM for the next start."""
         mount, team, began_ns = self._mount, self._team, self._command.began_ns
-        problem, left = upload
+        problem, left, period = upload
         speaks, stored = team.speaks, None
         if speaks and mount.uploads:  # all nodes wait for this search, so it begins first
             stored = ThreadPoolExecutor(1).submit(
@@ -65,7 +68,8 @@ class JobDeparture:
         if problem:
             self._say_problem(problem, left)
         status = EXIT_NOT_DURABLE if problem else self._report_conflicts()
-        costs = last_line(mount.run, mount.settings, began_ns) if speaks and not problem else ""
+        end = JobEnd(began_ns, period, frozenset(silent))
+        costs = last_line(mount.run, mount.settings, end) if speaks and not problem else ""
         if speaks and is_unwritten and not (problem or self._command.status):
             say_error(summary.unwritten_line(mount.run, self._options.directory))
         if stored is not None:
@@ -88,15 +92,15 @@ class JobDeparture:
         if self._team.speaks:
             nodes = listed("node", sorted(silent))
             say_error(f"warning: ending without {nodes}: unreachable since SIGTERM")
-        return self.after_upload(UploadResult(), keeps=keeps, is_unwritten=False)
+        return self.after_upload(UploadResult(), keeps=keeps, is_unwritten=False, silent=silent)
 
     def for_restart(self, *, is_intact: bool) -> int:
         """Leaves the upload to the next start. *is_intact*: see Team.is_intact."""
         mount, team = self._mount, self._team
         self._relay.finish(has_failed=False, is_hurried=True)
         if team.speaks:
-            if is_intact:
-                last_line(mount.run, mount.settings, self._command.began_ns)  # stores the history
+            if is_intact:  # this stores the history
+                last_line(mount.run, mount.settings, JobEnd(self._command.began_ns))
             say_error(summary.restart_line(mount.run, team.upload_command()))
         self._end_together(erase=False, releases=True, keeps=True)
         return self._command.status

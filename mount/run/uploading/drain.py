@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from fs.errors import CkptfsError
+from fs.history.events import Period
 from mount.console.output import count_text, say_error
 from mount.console.progress import ProgressBar
 from mount.protocol.answers import UnsavedReport
@@ -37,14 +38,16 @@ REPLICAS_S = 60.0  # other nodes may have no room for them
 
 
 class UploadResult(NamedTuple):
-    """*problem*: why the store lacks files, or "". *left*: these files, if they are known."""
+    """*problem*: why the store lacks files, or "". *left*: these files, if they are known. *period*: of a success."""
 
     problem: str = ""
     left: Sequence[UnsavedReport] = ()
+    period: Period | None = None
 
 
 def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult:
     """Uploads the files of a job whose commands have ended."""
+    began_ns = time.time_ns()
     try:
         if team.speaks:  # for its last lines; this is slow, and the upload goes on meanwhile
             importlib.import_module("mount.cli.checkpoints.run_status")
@@ -53,7 +56,7 @@ def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult
             return UploadResult(f"{count_text(len(left), 'change', 'is')} not uploaded", left)
     except CkptfsError as error:
         return UploadResult(f"cannot upload the remaining files: {error}")
-    return UploadResult()
+    return UploadResult(period=(began_ns, max(began_ns, time.time_ns())))
 
 
 def drain_once(run: RunDir) -> None:

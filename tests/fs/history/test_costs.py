@@ -43,6 +43,26 @@ def test_advice_is_never_shorter_than_replication():
     assert (advice.interval_s, advice.limited_by) == (REPLICATE_S, "replicated")
 
 
+def test_last_uploads_count_once_and_are_bounded():
+    run = history_of([5])
+    run.add_last_uploads(
+        *((run.seen_ns + ns(2 * at), run.seen_ns + ns(2 * at + 1)) for at in range(2000))
+    )
+    history = MountHistory([run, copy.deepcopy(run)])
+    assert costs_of(run).last_uploads_s == [1] * 2000
+    assert costs_of(run, run.seen_ns + ns(3998)).last_uploads_s == [1]
+    history.trim()
+    assert 0 < len(history.of(run.id).last_uploads) <= events.MAX_RUN_EVENTS
+
+
+def test_an_uncounted_failure_says_why_it_names_a_node():
+    run = history_of([5, 1])
+    at_ns = run.saves[4].ended_ns
+    run.failures = [replace(run.failures[0], at_ns=at_ns, is_terminated=True, dead_node="c")]
+    (failure,) = costs_of(run).failures
+    assert failure.cause.endswith("just after a save; node c died at about that time")
+
+
 def test_a_crash_loop_gives_no_rate():
     run = history_of([1] * 4)
     assert costs_of(run).advice

@@ -41,6 +41,7 @@ def report(tmp_path, capsys):
     """Runs the command on a directory store that is not mounted."""
     runs = [history_of([3, 2], f"{name}/") for name in NAMES]
     runs[0].failures = [replace(runs[0].failures[0], cause=MARKUP)]
+    runs[0].add_last_uploads(*((end_ns, end_ns + 20 * 10**9) for _, end_ns in runs[0].alive))
     write_history(DirectoryStore(str(tmp_path)), pack(runs))
 
     def call(*options, run="", status=0):
@@ -56,6 +57,13 @@ def test_text_fits_80_columns(report, run):
         assert all(cell_len(line) <= 80 and line.isprintable() for line in text.split("\n"))
         assert "background save may not stall training" in " ".join(text.split())
     assert "oo few failures for a rate" in report(run=run)
+
+
+def test_it_names_the_waits_for_last_uploads(report, tmp_path):
+    sentence = "After training, 2 jobs waited 40.0s in all for the last upload."
+    assert sentence in report(run=MARKUP) and "last upload" not in report(run=NAMES[2])
+    report("--html", str(tmp_path / "page.html"))
+    assert (tmp_path / "page.html").read_text().count(sentence) == 1
 
 
 def test_several_runs_have_a_total(report):

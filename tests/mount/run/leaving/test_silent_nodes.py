@@ -1,6 +1,7 @@
 """A terminated job ends without an unreachable node, unless a recovery could change its files."""
 
 import signal
+import sys
 
 import pytest
 
@@ -16,6 +17,15 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.long
 STORED = SAVE.format(1) + 'ckptfs wait "$CKPTFS_DIR"; touch "$SHARED/stored"\n'
 SYNCED = 'exec 3>> "$CKPTFS_DIR/a.log"; echo 1 >&3; sync "$CKPTFS_DIR/a.log"\n'
+TRAINER = """import os, pathlib, pickle, signal, subprocess, time
+os.chdir(os.environ["CKPTFS_DIR"])
+for step in (1, 2, 3):
+    time.sleep(1.5)
+    pathlib.Path(f"step_{step}.pt").write_bytes(pickle.dumps(b"w" * 2_000_000))
+subprocess.run(["ckptfs", "wait", "-q", "."], check=True)
+print("ready", flush=True)
+signal.pause()
+"""
 
 
 @with_etcd
@@ -37,6 +47,22 @@ def test_only_a_job_with_all_stored_skips_the_verdict(site, net, has_open_file):
     assert (a.wait(), b.wait()) == (143, 143), a.output + b.output
     assert (site.store / "step_1/w.pt").exists() and site.is_released()
     assert ("ending without node c" in a.output) != has_open_file, a.output
+
+
+@with_etcd
+@pytest.mark.parametrize("saver", "ac")
+def test_report_blames_the_silent_node(site, net, saver):  # noqa: F811
+    scripts = dict.fromkeys("abc", "echo ready; await never")
+    a, b, c = site.start_step(scripts | {saver: f"exec {sys.executable} -c '{TRAINER}'"})
+    for task in (a, b, c):
+        task.until_printed("ready")
+    net.cut("c")
+    c.kill_all()
+    for task in (a, b):
+        harness.kill_pid(task.process.pid, signal.SIGTERM)
+    assert (a.wait(), b.wait()) == (143, 143), a.output + b.output
+    assert "ending without node c" in a.output
+    assert "1 failure lost" in a.last_line and "(on node c)" in a.last_line
 
 
 @pytest.mark.mount

@@ -9,6 +9,7 @@ import uuid
 import pytest
 
 from mount.cli import main
+from mount.cli.report.words import seconds_text
 
 pytestmark = pytest.mark.mount
 
@@ -62,6 +63,8 @@ def test_figures_match_the_clock_of_two_jobs(site, tmp_path, capsys):
         assert own[2] - TICK_S <= save["ended_ns"] / 1e9 <= own[3]
     assert save["ended_ns"] < save["durable_ns"] < time.time_ns()
     assert run["saves"]["total_bytes"] == 4 << 20
+    assert 0 < run["last_uploads_s"][-1] < time.time() - fourth[3]
+    assert f"the last upload took {seconds_text(run['last_uploads_s'][-1])}" in first.last_line
     (failure,) = run["failures"]
     died_s = failure["at_ns"] / 1e9
     assert killed_s - TICK_S <= died_s <= ended_s
