@@ -123,6 +123,7 @@ class MovePlanner:
         self._arrivals: dict[InodeNumber, Difference] = {}
         self._below: dict[str, list[str]] = {}  # the changed keys of each arriving directory
         self._synced: list[tuple[int, str]] = []  # the times and keys of closed files, in order
+        self._notes: set[str] = set()  # those of them that are no part of a save
         self._former: dict[str, list[int]] = {}  # node ids that a directory has had
         self._seen: set[str] = set()
         self._placing: set[str] = set()
@@ -145,6 +146,8 @@ class MovePlanner:
                     self._synced.append((found.new.attr.ctime_ns, key))
                     if found.is_stepwise:
                         self._synced.append((found.since_ns, key))
+                    if not (found.checkpoint or may_hold_weights(key, found.size)):
+                        self._notes.add(key)
         self._synced.sort()
         async for key in in_slices(files if self._job.into else ()):
             self._add_returned(self.changes[key])
@@ -329,6 +332,10 @@ class MovePlanner:
             # step_2/ follows all that was synced before its last weights.
             weights = (one for one in contents if may_hold_weights(one.key, one.size))
             last_ns = max((times_ns[one.key] for one in weights), default=at_ns)
+            first_ns = min((ns for ns, key in synced if key in times_ns), default=last_ns)
+            notes_ns = (ns for ns, key in synced if key in self._notes and key not in times_ns)
+            if any(first_ns <= ns < last_ns for ns in notes_ns):
+                return None  # done_0 has come between iter_7/part_0.h5 and iter_7/part_1.h5
             return last_ns if is_interleaved else at_ns
         if any(one.is_stepwise for one in contents):
             # Each file elsewhere may rely on a part of out/traj.xtc.

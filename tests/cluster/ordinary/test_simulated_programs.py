@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265
 RARE_SEEDS = 498, 857, 886, 991, 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
-RARE_SEEDS += 7027, 7042
+RARE_SEEDS += 7027, 7042, 7371
 FAULTS = {
     **dict.fromkeys(
         (668, 829, 4635, 5638),
@@ -19,6 +19,7 @@ FAULTS = {
     4960: "a new mount sets a synced save aside, and says so",
     4986: "a first save is lost before its copy, and gives EIO",
     7279: "the newest checkpoint of a rotation passes the one that it replaces",
+    7342: "a recovery takes results in a numbered directory for parts of the save, and says so",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 
