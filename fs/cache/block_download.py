@@ -328,6 +328,10 @@ class BlockDownloader:
                     await source.call_with_retries(request, timeout_s=timeout_s, what="reading")
                 except Unreadable as error:
                     errors.append(error)
+                except BaseException:  # a cancellation can come as a group
+                    if not file.is_on_disk:
+                        stream.cut()  # its thread must not write into a later download of the block
+                    raise
                 missing_bytes -= stream.done - start
 
         with trio.CancelScope() as scope:

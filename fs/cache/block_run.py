@@ -22,6 +22,7 @@ class BlockRun:
         self.stream: StreamedRange | None = None
         self.awaited: set[int] = set()
         self.has_news = trio.Event()
+        self.scope = trio.CancelScope()
         self._token = trio.lowlevel.current_trio_token()
 
     @property

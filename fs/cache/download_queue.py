@@ -30,6 +30,7 @@ from fs.cache.replica_reader import (
 )
 from fs.errors import FsError
 from fs.storage.base import RangeReader
+from fs.storage.cancellation import reads_in_steps
 from fs.storage.retry import REFUSED_S
 
 log = logging.getLogger("ckptfs.fetch")
@@ -99,6 +100,14 @@ class DownloadQueue:
         for run in file.runs:
             self._cut(file, run, max([run.arriving, *run.awaited]) + 1)
         self._queue.pop(file, None)
+
+    def cancel_guess(self, file: PartialFile, block: int) -> None:
+        """Ends the download of a block in its middle, unless a program or another node has come to need it."""
+        # on a disk, the event loop would have to wait for a running write
+        if file.is_speculative and not file.is_on_disk and block in file.downloads:
+            run = file.run_of(block)
+            if not run.awaited:
+                run.scope.cancel()
 
     def _start_queued(self) -> None:
         while self._queue and self._running_requests < self._concurrency:
@@ -201,8 +210,10 @@ class DownloadQueue:
         """Downloads a run or its first blocks, records the result and wakes the readers."""
         requests, failure = self._request_count(file, run.next), None
         file.failed.pop(run.next, None)
+        reads_in_steps.set(run.next in file.guessed)
         try:
-            await self._download_blocks(file, run)
+            with run.scope:
+                await self._download_blocks(file, run)
         except Unreadable as error:
             failure = error
         except Exception as error:
@@ -215,6 +226,8 @@ class DownloadQueue:
                 file.failed[run.next] = trio.current_time(), failure
                 _advance(file, run)
             self._cut(file, run, run.next)
+            if run.scope.cancelled_caught and file.is_speculative:
+                self._queue.pop(file, None)
             file.runs.remove(run)
             self._runs.remove(run)
             self._running_requests -= requests

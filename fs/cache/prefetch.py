@@ -4,6 +4,7 @@ Invariants:
 - It takes only free memory, and evicts nothing.
 - A guess leaves half of the arena free. Its files stay *speculative* until they are used (fs.cache.partial_file).
 - A guess keeps no more requests running than the source answers promptly. So other traffic finds no long queue there.
+- A cancelled guess ends its running requests (fs.storage.cancellation), and keeps the blocks that have arrived.
 - A failure is only logged: the job then reads the file as usual.
 """
 
@@ -29,7 +30,7 @@ log = logging.getLogger("ckptfs.fetch")
 
 # a block that is this much slower than the fastest has waited in a queue
 QUEUED_FACTOR, JITTER_S = 1.2, 0.15
-# The job cannot overtake a running request. So a slow source gets one more only after this many prompt answers.
+# Each request takes bandwidth from other readers. So a slow source gets one more only after this many prompt answers.
 SLOW_STEP_BLOCKS = 8
 
 

@@ -64,12 +64,26 @@ _NO_RUNS = "wandb", "__pycache__", "site-packages", "node_modules", "venv"
 
 
 class StoredSave(NamedTuple):
-    """One node's *share* of a save. *key*: its first file or directory."""
+    """One node's *share* of a save, which consists of the files and directories in *entries*."""
 
-    key: str
+    entries: tuple[str, ...]
     saved_ns: int
     share: Share
     is_export: bool = False
+
+    @property
+    def key(self) -> str:
+        return self.entries[0]
+
+    def has(self, key: str) -> bool:
+        return key.startswith(self.entries)
+
+    def is_other_step(self, key: str) -> bool:
+        """Returns whether a file belongs to another save of the same series: step_1/a.pt, but not base/a.pt."""
+        ours, other = recognise(self.key), recognise(key)
+        if ours is None or other is None or self.has(key):
+            return False
+        return other.series == ours.series and other.numbers != ours.numbers
 
 
 class ResumeSearch:
@@ -240,7 +254,7 @@ class ResumeSearch:
         if objection(seen) or not (saved_ns := self._saved_ns(itertools.chain(*listings))):
             return None
         return (
-            StoredSave(entries[0], saved_ns, share)
+            StoredSave(tuple(entries), saved_ns, share)
             if not entries[0] or self._is_shown(entries[0])
             else None
         )

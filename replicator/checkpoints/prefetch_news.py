@@ -8,22 +8,30 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import enum
 from collections.abc import Callable
 
 from replicator.checkpoints.keys import PREFETCH_NEWS
 from replicator.etcd import Etcd, EtcdError, Kv, Txn, follow
 
-_READS, _SAVES = b"reads", b"saves"
+
+class JobUse(enum.Enum):
+    """The job's use of the store, as it concerns the checkpoint that is being prefetched."""
+
+    LOADS = b"loads"
+    READS_OTHER = b"reads"  # such as a base model; it may load the checkpoint afterwards
+    MOVED_ON = b"moved-on"  # it saves, or loads another step
+
+
+_USES = {PREFETCH_NEWS + use.value: use for use in JobUse}
 
 
 class PrefetchNews:
-    """Calls *on_read* and *on_save* when any node tells so. `run` must be running."""
+    """Calls *on_use* when any node tells of one. `run` must be running."""
 
-    def __init__(
-        self, etcd: Etcd, on_read: Callable[[], None], on_save: Callable[[], None]
-    ) -> None:
+    def __init__(self, etcd: Etcd, on_use: Callable[[JobUse], None]) -> None:
         self._etcd = etcd
-        self._listeners = {PREFETCH_NEWS + _READS: on_read, PREFETCH_NEWS + _SAVES: on_save}
+        self._on_use = on_use
         self._revisions: dict[bytes, int] = {}
 
     async def run(self) -> None:
@@ -31,14 +39,14 @@ class PrefetchNews:
 
         async def on_change(kvs: list[Kv], snapshot_revision: int) -> None:
             for kv in kvs:
-                if kv.key in self._listeners:
+                if kv.key in _USES:
                     self._revisions[kv.key] = kv.revision
-                    self._listeners[kv.key]()
+                    self._on_use(_USES[kv.key])
 
         await follow(self._etcd, PREFETCH_NEWS, on_change)
 
-    async def tell(self, *, is_save: bool) -> None:
-        key = PREFETCH_NEWS + (_SAVES if is_save else _READS)
+    async def tell(self, use: JobUse) -> None:
+        key = PREFETCH_NEWS + use.value
         with contextlib.suppress(EtcdError):
             await self._etcd.txn(
                 Txn().require_revision(key, self._revisions.get(key, 0)).put(key, b"")

@@ -38,6 +38,7 @@ from fs.storage.base import (
     lacks_space,
 )
 from fs.storage.body import FileBody
+from fs.storage.cancellation import stop_if_cancelled
 from fs.storage.directory.atomic_files import write_all
 from fs.storage.directory.attributes import MAX_RECORD_BYTES
 from fs.storage.directory.directories import Directories
@@ -258,17 +259,9 @@ def _write(upload: bytes, reader: BodyReader, offset: int) -> bool:
     with _data_of(upload, os.O_WRONLY) as fd:
         if os.fstat(fd).st_nlink > 1:
             return False
-        write_all(fd, reader, offset, _stop_if_cancelled)
+        write_all(fd, reader, offset, stop_if_cancelled)
         os.fdatasync(fd)
     return True
-
-
-def _stop_if_cancelled() -> None:
-    """Ends a part that is no longer wanted. In a slow store, its rest would take minutes from other uploads."""
-    import trio  # slow to import
-
-    with contextlib.suppress(RuntimeError):  # no task waits for this thread
-        trio.from_thread.check_cancelled()
 
 
 def _part_path(upload: bytes, part: UploadedPart) -> bytes:

@@ -42,6 +42,7 @@ from fs.storage.base import (
     UploadMissing,
     require_etag,
 )
+from fs.storage.cancellation import next_step
 from fs.storage.directory.appending import append_in_place
 from fs.storage.directory.atomic_files import (
     AtomicFiles,
@@ -410,7 +411,7 @@ def _expect(found: str, wanted: str | None) -> None:
 def _fill(fd: int, offset: int, view: memoryview) -> None:
     position = 0
     while position < len(view):
-        count = os.preadv(fd, [view[position:]], offset + position)
+        count = os.preadv(fd, [next_step(view[position:])], offset + position)
         if not count:
             raise TransferDamaged(
                 f"cannot read {len(view)} bytes from {offset}: the object ends at {offset + position}"

@@ -45,6 +45,7 @@ from fs.storage.base import (
     TransferDamaged,
     UploadMissing,
 )
+from fs.storage.cancellation import next_step
 from fs.storage.s3.authorities import with_machine_authorities
 from fs.storage.s3.body_checks import MIN_UNSIGNED_BYTES, BodyCheck, after_refusal, crc32_of, md5_of
 from fs.storage.s3.error_codes import (
@@ -261,7 +262,7 @@ class S3Client:
         position = 0
         try:
             while position < len(view):
-                count = body.readinto(view[position : position + RECEIVE_BYTES])
+                count = body.readinto(next_step(view[position : position + RECEIVE_BYTES]))
                 if not count:
                     raise TransferDamaged(
                         f"reading {self.url}{key}: the connection was closed after {position}"

@@ -1,7 +1,8 @@
 """Prefetches this node's share of the newest checkpoint, while a job that has started cold initialises.
 
 Invariants:
-- No call of the job waits for it. It pauses while the job downloads on any node, and ends with the job's first save.
+- No call of the job waits for it. It pauses while the job downloads on any node, and cancels its running requests
+  if those downloads are no part of the checkpoint. It ends when the job saves, or loads another step.
 - Each node fetches the files of its ranks, and a part of those that all may read. Then it gets the other parts from
   their nodes (replicator.replication.shared_reads). So a wrong share costs only a copy between nodes.
 """
@@ -29,7 +30,7 @@ from mount.node.job import Job
 from mount.node.node import Node
 from mount.protocol.answers import Answer
 from mount.protocol.requests import ColdStartRequest
-from replicator.checkpoints.prefetch_news import PrefetchNews
+from replicator.checkpoints.prefetch_news import JobUse, PrefetchNews
 from replicator.etcd import EtcdError
 
 log = logging.getLogger("ckptfs.fetch")
@@ -58,6 +59,7 @@ class StartPrefetch:
         )
         self._paused_until_s = -math.inf
         self._scope = trio.move_on_after(START_S)
+        self._requests_scope = trio.CancelScope()
 
     async def run(self) -> None:
         """Returns when the share is fetched, or is no longer needed."""
@@ -96,9 +98,9 @@ class StartPrefetch:
             async with trio.open_nursery() as nursery:
                 news = None
                 if self._cluster is not None:
-                    news = PrefetchNews(self._cluster.access.etcd, self._pause, self._scope.cancel)
+                    news = PrefetchNews(self._cluster.access.etcd, self._give_way)
                     nursery.start_soon(news.run)
-                nursery.start_soon(self._watch_job, news)
+                nursery.start_soon(self._watch_job, save, news)
                 outcome = "done" if await self._fetch(save) else "the rest does not fit into memory"
                 nursery.cancel_scope.cancel()
         finally:
@@ -115,10 +117,16 @@ class StartPrefetch:
         if self._cluster is not None and len(self._cluster.names.membership.members) < nodes:
             with contextlib.suppress(EtcdError):  # all nodes must choose the same brokers
                 await self._cluster.names.membership.read()
-        fetch, at_once = self._prefetcher.fetch_guess, self._core.settings.transfers
-        if not await fetch(part_of(common, position, nodes) + own, at_once, self._wait_for_turn):
+        if not await self._fetch_ranges(part_of(common, position, nodes) + own):
             return False
-        return nodes == 1 or await fetch(common, at_once, self._wait_for_turn)
+        return nodes == 1 or await self._fetch_ranges(common)
+
+    async def _fetch_ranges(self, ranges: list[FileRange]) -> bool:
+        """Continues with the missing blocks whenever its requests were cancelled. False: they do not fit."""
+        at_once = self._core.settings.transfers
+        while True:
+            with trio.CancelScope() as self._requests_scope:
+                return await self._prefetcher.fetch_guess(ranges, at_once, self._wait_for_turn)
 
     async def _large_files(self, keys: list[str], most: int) -> list[FileRange]:
         files: dict[str, FileRange] = {}
@@ -133,26 +141,40 @@ class StartPrefetch:
 
     # giving way
 
-    def _pause(self) -> None:
+    def _give_way(self, use: JobUse) -> None:
         self._paused_until_s = trio.current_time() + PAUSE_S
+        if use is JobUse.READS_OTHER:
+            self._requests_scope.cancel()
+        elif use is JobUse.MOVED_ON:
+            self._scope.cancel()
 
     async def _wait_for_turn(self) -> None:
-        while trio.current_time() < self._paused_until_s or self._fetcher.has_demand():  # noqa: ASYNC110 (no event reports the end of all downloads)
+        while trio.current_time() < self._paused_until_s or self._fetcher.demanded():  # noqa: ASYNC110 (no event reports the end of all downloads)
             await trio.sleep(CHECK_S)
 
-    async def _watch_job(self, news: PrefetchNews | None) -> None:
+    async def _watch_job(self, save: StoredSave, news: PrefetchNews | None) -> None:
         """Pauses or ends the prefetch of all nodes, as the job's work on this one requires."""
         while True:
-            is_save = self._has_saved()
+            use = self._current_use(save)
             is_due = self._paused_until_s < trio.current_time() + PAUSE_S / 2
-            if is_save or (is_due and self._fetcher.has_demand(LARGE_BYTES)):
-                self._pause()
+            if use is not None and (is_due or use is JobUse.MOVED_ON):
+                self._give_way(use)
                 if news is not None:
-                    with trio.move_on_after(PAUSE_S):
-                        await news.tell(is_save=is_save)
-            if is_save:
-                self._scope.cancel()
+                    # shielded, because this node's prefetch may just have ended
+                    with trio.CancelScope(deadline=self._paused_until_s, shield=True):
+                        await news.tell(use)
             await trio.sleep(CHECK_S)
+
+    def _current_use(self, save: StoredSave) -> JobUse | None:
+        large = (file for file in self._fetcher.demanded() if file.size >= LARGE_BYTES)
+        keys = [key for file in large for key in self._core.paths.current_keys(file.ino)]
+        if self._has_saved():
+            return JobUse.MOVED_ON
+        if any(map(save.has, keys)):
+            return JobUse.LOADS
+        if any(map(save.is_other_step, keys)):
+            return JobUse.MOVED_ON
+        return JobUse.READS_OTHER if keys else None
 
     def _has_saved(self) -> bool:
         """Returns whether the job writes a large file of a save, or has done so since the last call."""

@@ -1,15 +1,20 @@
 """Blocks that are fetched on a guess, and those of another program's file that come from a node."""
 
 import contextlib
+import threading
 
 import pytest
 import trio
+import trio.testing
 
 from fs.cache.prefetch import FileRange, Prefetcher, RequestWindow, part_of
+from fs.cache.streamed_range import StreamedRange
 from fs.storage.checksums import MIN_BLOCK_BYTES, digest
+from fs.threads import run_in_thread
 from fs.types import FH_CACHED
 from tests.fs.cache.test_fetcher import DATA, Finder, run
 from tests.support.nodes.fetch_node import MIB, FetchNode
+from tests.support.waiting import DEADLINE_S
 
 
 def check(tmp_path, test, **options):
@@ -50,6 +55,56 @@ def test_guess_evicts_nothing_and_is_dropped_first(tmp_path):
         assert node.attr(used).cached and not node.arena.allocated_bytes(ino)
 
     check(tmp_path, test, size_bytes=32 * MIB)
+
+
+@pytest.mark.parametrize("needed_by", [None, "program", "node"])
+def test_cancelled_guess_ends_a_request_that_nobody_needs(tmp_path, needed_by):
+    async def test(node):
+        ino, asked, answer = await node.remote("f", DATA), trio.Event(), threading.Event()
+        token = trio.lowlevel.current_trio_token()
+        node.store.before = lambda *_: (token.run_sync_soon(asked.set), answer.wait(DEADLINE_S))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(guess, node, ino)
+            await asked.wait()
+            if needed_by == "program":
+                await node.open(ino)
+            elif needed_by == "node":
+                nursery.start_soon(node.fetcher.await_block, ino, node.attr(ino).version, 0)
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+        await trio.testing.wait_all_tasks_blocked()
+        assert node.fetcher.is_busy == bool(needed_by)
+        answer.set()
+        assert await guess(node, ino)
+        assert await node.read_all(await node.open(ino), len(DATA)) == DATA
+        assert len(node.store.reads) == (3 if needed_by else 4)
+
+    check(tmp_path, test)
+
+
+def test_late_answer_to_a_cancelled_guess_changes_nothing(tmp_path, monkeypatch):
+    answer, has_ended, receive = threading.Event(), threading.Event(), StreamedRange.receive
+
+    async def test(node):
+        def receive_late(*arguments):
+            monkeypatch.undo()
+            token.run_sync_soon(scope.cancel)
+            answer.wait(DEADLINE_S)
+            receive(*arguments)
+            has_ended.set()
+
+        ino, token = await node.remote("f", DATA, digests=False), trio.lowlevel.current_trio_token()
+        monkeypatch.setattr(StreamedRange, "receive", receive_late)
+        with trio.CancelScope() as scope:
+            await guess(node, ino)
+        await node.idle()
+        assert await guess(node, ino)
+        node.store.spoil = lambda offset, view: view.__setitem__(0, view[0] ^ 1)
+        answer.set()
+        assert await run_in_thread(has_ended.wait, DEADLINE_S)
+        assert node.backing(ino, 0, 16) == DATA[:16]
+
+    check(tmp_path, test)
 
 
 @pytest.mark.parametrize(("full_at", "sizes"), [(1, {1, 2}), (100, {16})])

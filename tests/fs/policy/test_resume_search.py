@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from fs.checkpoints.shares import names_in
-from fs.policy.resume_search import MAX_CALLS, RUN_NAMES, ResumeSearch
+from fs.checkpoints.shares import Share, names_in
+from fs.policy.resume_search import MAX_CALLS, RUN_NAMES, ResumeSearch, StoredSave
 from fs.policy.rules import Policy
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.manifests import ListedFile, Manifest, manifest_key, write_record
@@ -104,3 +104,20 @@ def test_manifest_leads_through_a_large_directory(tmp_path):
     calls = []
     assert search(tmp_path, before_call=lambda: calls.append(1)) == ([], [file.path])
     assert len(calls) < 2 * MAX_CALLS
+
+
+@pytest.mark.parametrize(
+    ("entries", "key", "is_other"),
+    [
+        ("step_2.pt", "step_1.pt", True),
+        ("run/checkpoint-20/", "run/checkpoint-200/model.safetensors", True),
+        ("rank_0/step_2.pt", "rank_1/step_1.pt", True),
+        ("rank_0/step_2.pt", "rank_1/step_2.pt", False),
+        ("checkpoint_0.pt checkpoint_1.pt", "checkpoint_1.pt", False),
+        ("step_2/", "teacher/step_1/model.pt", False),
+        ("step_2/", "base/model.pt", False),
+        ("", "step_1.pt", False),
+    ],
+)
+def test_only_a_save_of_the_same_series_is_another_step(entries, key, is_other):
+    assert StoredSave(tuple(entries.split(" ")), 1, Share([], [])).is_other_step(key) == is_other

@@ -136,6 +136,31 @@ def test_reads_and_saves_of_one_node_hold_back_all(site, store):
 
 
 @long
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+@pytest.mark.parametrize(
+    ("other", "outcome"),
+    [("step_1.pt", "the job no longer needs the rest"), ("base.data", "done")],
+    ids=["step", "input"],
+)
+def test_running_requests_give_way_to_another_file(site, store, nodes, other, outcome):
+    """Requests that ran on would get as much of the link as the job, which is most of their blocks."""
+    bare(store.path, FILL + f"fill 7 {other}; fill 32 step_2.pt")
+    store.limit(0.25)
+    script = f"cat {other} > /dev/null; echo ready; await end; cksum step_2.pt"
+    tasks = start(site, dict.fromkeys(nodes, "await end") | {"a": script})
+    wait_until(lambda: store.read_bytes, "the start of the prefetch")
+    site.flag("go")
+    before = store.read_bytes + 7 * MIB * other.endswith(".pt")
+    store.limit(1)
+    tasks[0].until_printed("ready")
+    assert store.read_bytes - before < (2 + 2 * len(nodes)) * MIB
+    store.limit(100)
+    assert {prefetched(task)[2] for task in tasks} == {outcome}
+    site.flag("end")
+    assert bare(store.on_server, "cksum step_2.pt") in finish(site, tasks)[0]
+
+
+@long
 def test_outputs_of_the_initialisation_do_not_end_the_prefetch(site, store):
     bare(store.path, "truncate -s 64M last.ckpt")
     store.limit(1)
