@@ -17,7 +17,7 @@
     vacant/files/<node>        Vacancy: a lost node's part of the newest checkpoints
     vacant/open/<hash>         OpenVacancy, until another node takes the place of that node
     vacant/news                empty; written after new vacancies
-    prefetch/reads, saves      empty; written when a job does that during its prefetch
+    prefetch/<use>             empty; written when a job reads or saves during its prefetch
 
 Without the last part, the functions below return the common beginning of all such keys.
 """
