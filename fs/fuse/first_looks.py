@@ -37,7 +37,6 @@ class FirstLooks:
         self._processes: dict[int, int] = {}  # by thread
         self._seen: dict[tuple[int, int], None] = {}  # process and directory
         self._waited: dict[int, tuple[float, float]] = {}  # by process: how long, and until when
-        self._sent_back: dict[int, bool] = {}  # by thread: whether its last open has got ESTALE
         self._waiting: dict[int, trio.Event] = {}
         # by directory: when its last wait began, and until when it is shared
         self._answered: dict[int, tuple[float, float]] = {}
@@ -56,10 +55,7 @@ class FirstLooks:
     def must_look_again(self, request: int, *, may_be_stale: bool) -> bool:
         """Returns whether an open gets ESTALE. The kernel repeats it only once, so never two in a row do."""
         thread = self._calls.pid_of(request)
-        is_repeated = self._sent_back.pop(thread, False)
-        if may_be_stale and thread and not is_repeated:
-            _remember(self._sent_back, thread, True)
-        return thread in self._sent_back
+        return may_be_stale and thread != 0 and not self._calls.is_repeated(request)
 
     async def _wait_within_limit(self, process: int, directory: int) -> None:
         began_s = trio.current_time()

@@ -5,6 +5,7 @@ A LOOKUP request does not identify its system call, so catalogs get that from th
 
 from __future__ import annotations
 
+import errno
 from collections import OrderedDict
 from typing import NamedTuple
 
@@ -12,6 +13,9 @@ from fs.fuse import protocol
 from fs.fuse.callers import creates
 
 MAX_THREADS = 4096  # whose last lookups are remembered
+_OPENS = frozenset({protocol.OPEN, protocol.CREATE, protocol.OPENDIR})
+# requests that the kernel sends, besides lookups, while it follows a path
+_PATH_CHECKS = frozenset({protocol.GETATTR, protocol.READLINK, protocol.GETXATTR})
 
 
 class PendingRequest(NamedTuple):
@@ -29,6 +33,7 @@ class PendingCalls:
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
         self._looked_up: OrderedDict[int, set[int]] = OrderedDict()  # by thread
+        self._repeating: OrderedDict[int, None] = OrderedDict()  # threads whose open has got ESTALE
         self.read_by_writers: OrderedDict[int, None] = OrderedDict()  # the latest inodes
 
     def note_read_by_writer(self, ino: int) -> None:
@@ -47,12 +52,30 @@ class PendingCalls:
         """
         return node in self._looked_up.get(self.pid_of(number), ())
 
+    def is_repeated(self, number: int) -> bool:
+        """Returns whether a request is known to belong to an open that has got ESTALE.
+
+        The kernel has then looked up the whole path again, and passes a second ESTALE on to the program.
+        """
+        return self.pid_of(number) in self._repeating
+
     def pid_of(self, number: int) -> int:
         """Returns the thread behind a request; 0 if it is unknown, or in another pid namespace."""
         for unique, pending in self.requests.items():
             if protocol.request_number(unique) == number:
                 return pending.pid
         return 0
+
+    def note_reply(self, request: PendingRequest, error: int, reply: memoryview) -> None:
+        """Notes when the kernel begins to repeat an open, and when that ends. *error* is negative or 0."""
+        if request.pid in self._repeating:
+            is_found = request.opcode == protocol.LOOKUP and not error and protocol.node_of(reply)
+            if not (is_found or request.opcode in _PATH_CHECKS):
+                del self._repeating[request.pid]
+        elif error == -errno.ESTALE and request.opcode in _OPENS and request.pid:
+            self._repeating[request.pid] = None
+            if len(self._repeating) > MAX_THREADS:
+                self._repeating.popitem(last=False)
 
     def note_lookup(self, pid: int, reply: memoryview) -> None:
         """Notes that a thread has looked up an inode. *reply*: to its LOOKUP."""

@@ -121,12 +121,11 @@ class EditRefused(FsError):
 
 
 class SharedCatalog(Catalog, Protocol):
-    """A catalog whose names and files other nodes change too.
+    """A catalog whose names and files other nodes change too."""
 
-    *listing_timeout_s*: how long the kernel may cache the attributes in a listing.
-    """
-
-    listing_timeout_s: float
+    def listing_timeout_s(self) -> float:
+        """Returns how long the kernel may cache the files of a listing that is sent now."""
+        ...
 
     async def create(self, parent: int, name: bytes, new: Attr, inserted: Inserted, op: Op) -> Attr:
         """Creates a regular file that other nodes see after its first close."""

@@ -83,7 +83,6 @@ class ClusterCatalog:
         self._index = inodes.index
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
-        self.listing_timeout_s = cache_s
 
         self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers)
         self.change, self.go_offline = access.change, access.go_offline
@@ -100,6 +99,7 @@ class ClusterCatalog:
         self._listed = listed = ListedFiles(access, reader, inodes, calls, cache_s)
         self.note_listing, self.open_file = listed.note_listing, listed.open_file
         self.refresh_listed = listed.refresh_listed
+        self.listing_timeout_s = listed.listing_timeout_s
 
         self._writer = writer = InodeWriter(
             access, reader, transactions, namespace, inodes, local, holders, has_lapsed

@@ -1,4 +1,9 @@
-"""Keeps close-to-open for files that the kernel knows from a listing: it opens them without a lookup."""
+"""Keeps close-to-open for files that the kernel knows from a listing: it opens them without a lookup.
+
+Such an open gets ESTALE, so the kernel looks up the path and repeats it, but only once.
+
+Invariant: no listing fails the repeated open, also if it comes between that lookup and the open.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from replicator.metadata.inodes import Inodes
 from replicator.metadata.name_reader import NameReader
 from replicator.metadata.offline.etcd_access import MAX_REMEMBERED, EtcdAccess
 
-NO_THREAD = -1
+REPEAT_S = 10.0  # the kernel has repeated an open by then
 
 
 class ListedFiles:
@@ -35,15 +40,22 @@ class ListedFiles:
         self._open_files = inodes.open_files
         self._calls = calls
         self._cache_s = cache_s
-        # files that the kernel may know only from a listing: when it was sent, and the thread whose open() failed
-        self._unchecked: OrderedDict[int, tuple[float, int]] = OrderedDict()
+        # files that the kernel may know only from a listing: when it was sent, and whether an open has failed since
+        self._unchecked: OrderedDict[int, tuple[float, bool]] = OrderedDict()
+        self._uncached_until_s = float("-inf")
+
+    def listing_timeout_s(self) -> float:
+        """Returns how long the kernel may cache the files of a listing that is sent now."""
+        return self._cache_s if trio.current_time() >= self._uncached_until_s else 0.0
 
     def note_listing(self, node: int, entries: list[DirEntry]) -> None:
         """Notes the files of a listing: the kernel then uses them for *cache_s* without a lookup."""
+        if not self.listing_timeout_s():
+            return
         now_s, unchecked = trio.current_time(), self._unchecked
         for entry in entries:
             if not stat.S_ISDIR(entry.attr.mode):
-                unchecked[entry.attr.ino] = now_s, NO_THREAD
+                unchecked[entry.attr.ino] = now_s, False
                 unchecked.move_to_end(entry.attr.ino)
         while unchecked and (
             len(unchecked) > MAX_REMEMBERED
@@ -55,18 +67,22 @@ class ListedFiles:
         self._unchecked.pop(node, None)
 
     def _was_listed(self, node: int) -> bool:
-        listed_s, _ = self._unchecked.get(node, (float("-inf"), NO_THREAD))
+        listed_s, _ = self._unchecked.get(node, (float("-inf"), False))
         return trio.current_time() < listed_s + 2 * self._cache_s
 
     async def open_file(self, attr: Attr, request: int = 0) -> None:
         """Raises FsError ESTALE if the kernel knows a file only from a listing: it then looks up the path."""
         if self._access.is_offline or not self._was_listed(attr.ino):
             return
-        listed_s, refused_pid = self._unchecked[attr.ino]
-        pid = self._calls.pid_of(request)
-        if pid == refused_pid and (pid or self._open_files.is_open(attr.ino)):
-            return  # no lookup has followed: the thread opens an open descriptor again (/proc/self/fd)
-        self._unchecked[attr.ino] = listed_s, pid
+        if not request or self._calls.is_repeated(request):
+            return  # no cached entry of the kernel has led to the file
+        if not self._calls.pid_of(request):
+            # From another PID namespace, a repeated open looks like a new one. So no listing is cached meanwhile.
+            listed_s, has_failed = self._unchecked[attr.ino]
+            if has_failed and self._open_files.is_open(attr.ino):
+                return  # no lookup has followed: the thread opens an open descriptor again (/proc/self/fd)
+            self._unchecked[attr.ino] = listed_s, True
+            self._uncached_until_s = trio.current_time() + REPEAT_S
         raise FsError(errno.ESTALE)
 
     async def refresh_listed(self, node: int) -> None:

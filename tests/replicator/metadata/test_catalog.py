@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import trio
 import trio.testing
 
+from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.types import FH_INO_MASK, ROOT_INO, Op
 from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.cache import RecordCache
+from replicator.metadata.listed_files import REPEAT_S
 from replicator.metadata.listings import LISTING_KEPT_S
 from replicator.metadata.name_reader import CACHE_S, MAX_KEPT_NAMES
 from replicator.metadata.records import (
@@ -174,6 +178,25 @@ def test_listings_of_directories_in_use_are_kept_up_to_date(tmp_path: Path) -> N
         read_changed.assert_not_called()  # else each node would read and discard them every minute
 
     in_cluster(tmp_path, scenario)
+
+
+def test_no_listing_is_cached_while_an_unknown_thread_repeats(tmp_path: Path) -> None:
+    async def scenario(nodes: list[Node], _: trio.Nursery) -> None:
+        vfs, catalog = nodes[0].vfs, nodes[0].catalog
+        await nodes[0].write_file("f", b"")
+        for _ in range(2):
+            assert catalog.listing_timeout_s() == CACHE_S
+            (entry,) = await vfs.readdir(ROOT_INO, 0)
+            with pytest.raises(FsError) as refusal:
+                await catalog.open_file(entry.attr, request=1)
+            assert refusal.value.errno == errno.ESTALE
+            await vfs.lookup(ROOT_INO, b"f", 2)
+            await vfs.readdir(ROOT_INO, 0)
+            assert catalog.listing_timeout_s() == 0
+            await catalog.open_file(entry.attr, request=3)
+            await trio.sleep(REPEAT_S)
+
+    run_nodes(tmp_path, 1, scenario, CACHE_S)
 
 
 def test_old_listing_is_not_used_while_etcd_is_unreachable(tmp_path: Path) -> None:
