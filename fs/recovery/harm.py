@@ -12,6 +12,7 @@ from __future__ import annotations
 import itertools
 import posixpath
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 
 from fs.checkpoints.learning import without_part
 from fs.checkpoints.names import is_result
@@ -20,7 +21,7 @@ from fs.recovery.bursts import MIN_PAUSE_NS, Burst, under_final_names
 from fs.recovery.comparison import DUE_NS
 from fs.recovery.last_save import Decision, Evidence
 from fs.recovery.mixtures import are_parts
-from fs.recovery.writes import SECOND_NS, GroupOf, Kind, Write, WriterId
+from fs.recovery.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
 
 
 def harm_of(decision: Decision, group_of: GroupOf) -> str:
@@ -39,13 +40,19 @@ def harm_of(decision: Decision, group_of: GroupOf) -> str:
         return ""
     if change := _staying_opening(decision, files, undone) or _staying_part(decision, undone):
         return f"{change.key} may belong to that save, and would stay"
-    if decision.is_new_name and (change := _deleted_weights(job.saves[:-1])):
-        return f"its job had deleted {change.key} before, and might start anew"
     if change := _overtaking_change(job.saves, undone):
         return f"its process has changed {change.key} since, and that would stay"
     if change := _end_of_finished_save(decision, files, undone):
         return f"{change.key} has ended a complete save before that, which would be undone too"
     return ""
+
+
+def harm_of_leaving(decision: Decision, restored: Iterable[str]) -> str:
+    """Returns why a save under a new name must stay, if only the keys *restored* would return; or ""."""
+    change = _deleted_weights(decision.job.saves[:-1]) if decision.is_new_name else None
+    if change is None or change.role in map(role_in_job, restored):
+        return ""
+    return f"its job had deleted {change.key} before, and might start anew"
 
 
 def _deleted_weights(saves: list[Burst]) -> Write | None:

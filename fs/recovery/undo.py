@@ -18,7 +18,7 @@ from fs.checkpoints.names import has_temporary, is_log, is_result
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.recovery.bursts import Burst
-from fs.recovery.harm import harm_of
+from fs.recovery.harm import harm_of, harm_of_leaving
 from fs.recovery.jobs import WritingJob
 from fs.recovery.last_save import Decision
 from fs.recovery.writes import SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
@@ -486,6 +486,8 @@ class _Undo:
         may_leave &= self._decision.is_first or not scene.group_of(self._decision.key)
         if not (weights or may_leave):
             raise _Impossible("no earlier save has a copy")
+        if harm := harm_of_leaving(self._decision, self._restored):
+            return UndoRefusal(harm)
         if deleted := self._deleted_for_good(after):
             raise _Impossible(f"it has deleted {deleted}, which cannot return")
         for key in self._restored.keys() & scene.now.keys():
