@@ -110,3 +110,8 @@ def test_the_keeper_recovers_from_a_rare_kill(request, name):
 @pytest.mark.xfail(strict=True, raises=AssertionError, reason="state_2.json counts for save 1")
 def test_a_second_save_with_a_very_early_state_stays():
     assert not KilledJob("uneven", 330072).faults(55)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="it goes back two saves, and says so")
+def test_a_kill_inside_the_marker_of_an_epoch_brings_back_the_last_step():
+    assert not KilledJob("two-kinds", 500109).faults(64)
