@@ -125,7 +125,7 @@ class ClusterCatalog:
         if found is None and (was_unlisted or self.is_unlisted(parent)):
             await self._unlisted.import_name(self._inodes.ino(parent), name)
             found = await self.reader.look_up(parent, name, request)
-        if found is not None and not is_early:
+        if found is not None and request and not is_early:  # only that renews the kernel's entry
             self._listed.note_lookup(found.ino)
         return found
 

@@ -199,6 +199,20 @@ def test_no_listing_is_cached_while_an_unknown_thread_repeats(tmp_path: Path) ->
     run_nodes(tmp_path, 1, scenario, CACHE_S)
 
 
+def test_only_a_lookup_of_the_kernel_confirms_a_listed_file(tmp_path: Path) -> None:
+    async def scenario(nodes: list[Node], _: trio.Nursery) -> None:
+        vfs, catalog = nodes[0].vfs, nodes[0].catalog
+        await nodes[0].write_file("f", b"")
+        (entry,) = await vfs.readdir(ROOT_INO, 0)
+        await vfs.lookup(ROOT_INO, b"f")  # as for `ckptfs ls`
+        with pytest.raises(FsError):
+            await catalog.open_file(entry.attr, request=1)
+        await vfs.lookup(ROOT_INO, b"f", 2)
+        await catalog.open_file(entry.attr, request=3)
+
+    run_nodes(tmp_path, 1, scenario, CACHE_S)
+
+
 def test_old_listing_is_not_used_while_etcd_is_unreachable(tmp_path: Path) -> None:
     async def scenario(one: Node, two: Node) -> None:
         await two.walk()

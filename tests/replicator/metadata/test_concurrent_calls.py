@@ -109,7 +109,7 @@ class Process:
         return found[0]
 
     async def _lookup(self, parent: int, name: bytes) -> Attr | None:
-        return await self._ask(lambda vfs: vfs.lookup(parent, name))
+        return await self._ask(lambda vfs: vfs.lookup(parent, name, next(self._numbers)))
 
     async def _find(self, path: str) -> Attr:
         attr = ROOT
