@@ -327,10 +327,12 @@ def test_changes_during_a_job_give_no_error(site, kind, count):
     }
     bare(site.base, "mkdir -p control/data control/step_1")
     control = site.base / "control"
-    for name, (_, _, how) in names.items():
+    for name, (origin, _, how) in names.items():
         # An open downloads small files in a cluster, and large ones with passthrough. The next test has such files.
         sizes = [3_000_000] + [5] * ((kind, how) != ("cluster", "open"))
         sizes += [20_000_000] * ((kind, how) != ("passthrough", "open"))
+        if (kind, origin, how) == ("cluster", "saved", "open"):
+            sizes = [1_000_000]  # its cold start prefetches larger ones
         (control / name).write_bytes(chance.randbytes(chance.choice(sizes)))
     bare(site.base, "cp -r control/data store")
     save = 'cp -r "$SHARED/control/step_1" .; ckptfs wait .; ckptfs evict -r step_1'

@@ -243,7 +243,7 @@ def test_trainer_with_little_memory_alternates_with_the_bare_directory(account, 
         {train} . 46 resume; ckptfs run --over . -- {train} . 50 resume
         {train} $HOME/control 50; find /dev/shm -type f | sed s/^/left:/"""
     job = f"{train} . 40; ckptfs wait .; touch $HOME/saved; sleep 600"
-    output = account.run(line, job, shm="90m")
+    output = account.run(line, job, shm="90m", limit_s=2 * PROGRAM_S)  # four trainings
     print(output)
     runs = [json.loads(text) for text in output.splitlines() if text.startswith('{"weights"')]
     assert [run["started_at"] for run in runs] == [0, 40, 46, 0]
