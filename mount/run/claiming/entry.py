@@ -277,9 +277,8 @@ class JobEntry:
                 remove_forgotten(self._board)
         elif action is Action.BARE:
             if cause is not None:
-                does = (
-                    "does so" if cause.phase is Phase.BARE else "has the mount, and shares no locks"
-                )
+                shares = "has the mount, and shares no locks, so keep a common database elsewhere"
+                does = "does so" if cause.phase is Phase.BARE else shares
                 why_bare = f"{self._name(cause)} {does}; a directory of its own would give this job the speed"
             say_error(bare_line(self._directory, self.survey.obstacle or why_bare))
             is_earlier = cause is not None and cause.id in self._others.earlier
