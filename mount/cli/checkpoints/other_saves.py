@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Container, Mapping
 
 from fs.checkpoints.frameworks import FINAL_MARKERS
+from fs.checkpoints.learning import is_named_like_data
 from fs.checkpoints.names import (
     has_weights_suffix,
     is_average,
@@ -35,9 +36,8 @@ _NO_STATE = re.compile(
     r"|png|jpe?g|gif|svg|mp[34]|wav)$",
     re.IGNORECASE,
 )
-_STATE = re.compile(
-    r"checkpoint|ckpt|snapshot|(?<![a-z])state|model\.|\.(?:npy|zip|joblib)$", re.IGNORECASE
-)
+_STATE = re.compile(r"checkpoint|ckpt|snapshot|(?<![a-z])state|model\.", re.IGNORECASE)
+_STATE_OR_DATA = ".npy", ".zip", ".joblib"
 
 
 def _is_staged(path: str) -> bool:
@@ -48,7 +48,11 @@ def _is_staged(path: str) -> bool:
 
 
 def _is_named_like_state(path: str) -> bool:
-    return _STATE.search(posixpath.basename(path)) is not None or recognise(path) is not None
+    name = posixpath.basename(path)
+    if _STATE.search(name) or recognise(path) is not None:
+        return True
+    is_data = is_named_like_data(name) and is_named_like_data(path)
+    return name.lower().endswith(_STATE_OR_DATA) and not is_data
 
 
 def holds_data(path: str, entry: FileReport) -> bool:
@@ -71,7 +75,7 @@ def may_be_save(path: str, entry: FileReport) -> bool:
         return True
     if not entry.size_bytes or is_log(path) or _is_staged(path) or _NO_STATE.search(path):
         return False
-    if has_weights_suffix(path) or is_tracker(path):
+    if has_weights_suffix(path) or is_tracker(path) or path.lower().endswith(_STATE_OR_DATA):
         return True
     return _is_named_like_state(path) or bool(FINAL_MARKERS.fullmatch(posixpath.basename(path)))
 

@@ -315,3 +315,10 @@ def test_only_a_directory_without_records_needs_no_claim(job, ckptfs):
     (job.root / HIDDEN / "owner").unlink()
     ckptfs("wait", job.root / "step_3", status=7)
     ckptfs("latest", job.root / "new", status=7)
+
+
+@pytest.mark.parametrize(("later", "named"), [("embeddings.npy", "step_3"), ("weights.npy",) * 2])
+def test_status_tells_an_output_from_a_later_save(job, ckptfs, later, named):
+    (job.root / later).write_bytes(bytes(2 << 20))
+    os.utime(job.root / later, ns=(0, time.time_ns() + HOUR_NS))
+    assert ckptfs("status", job.root, "--json")["run"]["in_store"]["name"] == named
