@@ -66,7 +66,8 @@ class PlainStore(WithoutMount):
         return os.path.relpath(os.path.realpath(path), self.root)
 
     def tell_job(self, key: str, *, quiet: bool) -> dict[str, Any]:
-        if self.job.state != "ended" and not quiet:
+        is_bare = self.job.state == "unknown" and self.was_never_mounted()
+        if self.job.state != "ended" and not (quiet or is_bare):
             more = "; it may have newer files than the directory" * self.job.may_lack_saves(key)
             say_remark(f"ckptfs: {self.job.describe()}{more}")
         return {"job": self.job.as_json(key)}

@@ -322,3 +322,11 @@ def test_status_tells_an_output_from_a_later_save(job, ckptfs, later, named):
     (job.root / later).write_bytes(bytes(2 << 20))
     os.utime(job.root / later, ns=(0, time.time_ns() + HOUR_NS))
     assert ckptfs("status", job.root, "--json")["run"]["in_store"]["name"] == named
+
+
+@pytest.mark.parametrize("command", ["latest", "ls"])
+def test_only_a_store_that_was_mounted_lacks_its_lease(job, ckptfs, command):
+    (job.root / HIDDEN / "owner").write_text("{")
+    assert "ownership lease" in ckptfs(command, job.root)
+    (job.root / HIDDEN / "owner").unlink()
+    assert "ownership lease" not in ckptfs(command, job.root)
