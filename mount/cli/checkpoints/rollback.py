@@ -236,7 +236,8 @@ class _RollbackCommand:
         if journal is None:
             raise CkptfsError(
                 f"{self.tree.absolute(path)}: no rollback to this checkpoint or in this directory is recorded "
-                "for this user, and no recovery since its last save"
+                "for this user, and no recovery since its last save can be undone here; the files of an earlier job's "
+                "recovery may still be in .ckptfs-aside, from where you can copy them back"
             )
         self._rollbacks.check_undo(journal, self._planner.saved_since(journal.plan))
         if not self._is_dry_run:

@@ -330,3 +330,7 @@ def test_only_a_store_that_was_mounted_lacks_its_lease(job, ckptfs, command):
     assert "ownership lease" in ckptfs(command, job.root)
     (job.root / HIDDEN / "owner").unlink()
     assert "ownership lease" not in ckptfs(command, job.root)
+
+
+def test_undo_says_where_a_recovery_leaves_its_files(job, ckptfs):
+    assert ".ckptfs-aside" in ckptfs("rollback", job.root, "--undo", status=1)
