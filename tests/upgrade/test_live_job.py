@@ -75,6 +75,15 @@ def test_live_job_is_recognised(releases, nodes):
     assert visitor.job()["state"] == "ended"
 
 
+def test_history_is_continued_and_reported_by_both(releases):
+    site, owner, visitor = releases
+    for job, release in enumerate((owner, visitor), 1):
+        finish(site, *release.start(job, "a", f"head -c 2M /dev/zero > step_{job}.pt"))
+        for reader in owner, visitor:
+            (run,) = json.loads(reader.login("report", site.store, "--json"))["runs"]
+            assert run["saves"]["count"] == job
+
+
 def test_killed_job_is_followed(releases):
     site, owner, visitor = releases
     (trainer,) = owner.start(1, "a", TRAIN)
