@@ -507,6 +507,12 @@ class Directory:
             for path, entry in files.items()
         }
 
+    def is_damaged(self, path: str) -> bool:
+        """Returns whether the contents of a closed file in the directory show that it is not complete."""
+        files = {path: self._entries[path]} if path in self._entries else {}
+        verdict = self._contents.examine(self._to_read(files)).get(path)
+        return isinstance(verdict, FileVerdict) and bool(verdict.problem)
+
     def _problem_of_file(self, path: str, verdict: FileVerdict | CannotRead) -> str:
         if isinstance(verdict, CannotRead):
             return str(verdict)

@@ -38,7 +38,7 @@ SAME_SAVE_NS = 60 * 10**9  # older weights under fixed names are no part of the 
 class RunSave(msgspec.Struct):
     """A complete save. *path*: relative to the mount. *numbers*: those in its name.
 
-    *more_files*: under fixed names, the data files that are known to belong to it besides *name*.
+    *more_files*: the data files that are known to lie beside its file *name*, or *path* if it is numbered.
     """
 
     name: str
@@ -50,7 +50,7 @@ class RunSave(msgspec.Struct):
     @property
     def title(self) -> str:
         more = f" and {count_text(self.more_files, 'more file')}" if self.more_files else ""
-        return self.name + more
+        return self.name if self.numbers else self.name + more
 
 
 class SavesAtRisk(msgspec.Struct):
@@ -101,11 +101,12 @@ class RunStatus(msgspec.Struct):
 
 
 class _Listed(NamedTuple):
-    """A save that has its names. *files*: by their paths in the run."""
+    """A save that has its names. *files*: by their paths in the run. *damaged*: one that is truncated."""
 
     save: RunSave
     files: Files
     problem: str
+    damaged: FileReport | None = None
 
 
 def file_status(run: RunDir, relative: str) -> RunStatus:
@@ -149,14 +150,13 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     status = RunStatus(has_store=has_store, is_job=run.is_of_job())
     for save in saves:
         _add_listed_save(status, save)
-    # `prog > last.pt` has failed. The keeper accepts that as a first save, but nothing resumes from it.
-    empty = {key_of(_in(top, path)): one for path, one in others.items() if not one.size_bytes}
-    kept = [
-        series
-        for series in facts.kept
-        if (file := empty.get(series.stored.key)) is None or file.mtime_ns > series.stored.saved_ns
-    ]
-    _add_kept_saves(status, run, kept, numbered.relative, fixed_home)
+    # The keeper accepts an empty first save, and what may be raw tensors, but nothing resumes from them.
+    broken_ns = {path: one.mtime_ns for path, one in others.items() if not one.size_bytes}
+    if fixed and (damaged := fixed.damaged):
+        # once it is durable, the store has no complete save under these names
+        broken_ns |= dict.fromkeys(fixed.files, 0 if damaged.durable else damaged.mtime_ns)
+    broken_ns = {key_of(_in(top, path)): at_ns for path, at_ns in broken_ns.items()}
+    _add_kept_saves(status, run, facts.kept, numbered.relative, fixed_home, broken_ns)
     _add_distances(status)
     _add_other_files(status, run, top, files)
     # They can also concern a small file, or a save that is not the newest in the directory.
@@ -188,6 +188,8 @@ def _numbered_saves(directory: Directory, top: str, facts: CheckpointsAnswer) ->
         files = directory.files_in(candidate, top) if safety.files else {}
         path = min(candidate.members)
         save = RunSave(candidate.group.label, path, saved_ns(files), checkpoint.numbers)
+        if all(entry.kind == "file" for entry in candidate.members.values()):
+            save.more_files = len(candidate.members) - 1
         problem = checkpoint.problem or _objection(facts, top, files)
         yield _Listed(save, files, problem)
         has_replicas = safety.replicas is None or all(map(survives_node, files.values()))
@@ -225,7 +227,8 @@ def _fixed_save(
     # an older file may be the first of a slow save
     recent += [path for path in files if not (files[path].durable or is_best(path))]
     save.more_files = len(set(recent)) - 1
-    return _Listed(save, {path: files[path] for path in recent}, problem)
+    damaged = files[name] if home.is_damaged(_in(top, name)) else None
+    return _Listed(save, {path: files[path] for path in recent}, problem, damaged)
 
 
 def _objection(facts: CheckpointsAnswer, top: str, files: Files) -> str:
@@ -277,13 +280,21 @@ def _add_listed_save(status: RunStatus, listed: _Listed) -> None:
 
 
 def _add_kept_saves(
-    status: RunStatus, run: RunDir, kept: list[KeptSaves], home: str, fixed_home: str | None
+    status: RunStatus,
+    run: RunDir,
+    kept: list[KeptSaves],
+    home: str,
+    fixed_home: str | None,
+    broken_ns: dict[str, int],
 ) -> None:
-    """Adds the keeper's numbered saves in the directory *home*, and those under fixed names in *fixed_home*."""
+    """Adds the keeper's numbered saves in the directory *home*, and those under fixed names in *fixed_home*.
+
+    *broken_ns*: since when the save with a key is broken.
+    """
     view = MountView(run, home, after_recovery=False)
 
     def save_of(key: str, at_ns: int) -> RunSave | None:
-        if not key:
+        if not key or (key in broken_ns and at_ns >= broken_ns[key]):
             return None
         if (group := view.group_of(key)) is None:
             if fixed_home is None or _directory_of(key) != key_of(fixed_home):

@@ -1,5 +1,6 @@
 """`ckptfs run` tells trouble in the job's output, once, and is brief otherwise."""
 
+import pickle
 import random
 import stat
 import subprocess
@@ -53,6 +54,30 @@ def test_one_file_of_a_save_is_not_called_the_checkpoint(site):
     task = site.start(saves(1, ".") + 'cd "$CKPTFS_DIR"; cp model.pt optimizer.pt')
     task.succeeds()
     assert ".pt and 1 more file\n" in task.whole_output
+
+
+@pytest.mark.mount
+@pytest.mark.long
+def test_one_rank_of_a_numbered_save_is_not_called_the_checkpoint(site):
+    ranks = 'cd "$CKPTFS_DIR"; cp model.pt ep1-ba10-rank0.pt; mv model.pt ep1-ba10-rank1.pt'
+    task = site.start(saves(1, ".") + ranks)
+    task.succeeds()
+    assert "/ep1-ba10-rank0.pt and 1 more file\n" in task.whole_output
+
+
+@pytest.mark.mount
+@pytest.mark.long
+@pytest.mark.parametrize("names", ["last.ckpt", "model.pt optim.pt", "step_1.pt", "step_1/a.pt"])
+@pytest.mark.parametrize("lacking", [0, 800_000])
+def test_truncated_save_is_not_called_the_checkpoint(site, tmp_path, names, lacking):
+    """A recovery leaves a pickle without frames alone, because raw tensors can begin like one."""
+    (tmp_path / "whole").write_bytes(pickle.dumps(bytes(2_000_000)))
+    save = f"""for name in {names}; do mkdir -p $(dirname $name); cp {tmp_path}/whole $name; done
+    truncate -s -{lacking} $name; ckptfs wait ."""
+    for script in save, "ckptfs rollback * --dry-run || true":
+        task = site.start(f'cd "$CKPTFS_DIR"; {script}')
+        task.succeeds()
+        assert ("newest durable checkpoint: none" in task.whole_output) == bool(lacking)
 
 
 @pytest.mark.mount
