@@ -21,9 +21,10 @@ HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "0.6.0", "ratio", "no huge pages"
 HEADLINE = """\
 ![Bars of a job's waits, without and with ckptfs. docs/benchmarks.md has them as a table.](docs/job_costs.png)
 
-This is real PyTorch on three nodes that share two cores. **The nodes, Slurm, the training and a store that needs
-8 s for a checkpoint are [simulated](docs/benchmarks.md#a-job-on-three-nodes).** The job initialises for 8 s, while
-ckptfs prefetches. For [an assumed site](docs/benchmarks.md#wasted-time-at-three-sites) of 64 nodes, a formula turns
+In this benchmark, real PyTorch saves and loads on three nodes that share two cores. **The nodes, Slurm, the training
+between saves and a store that needs 8 s for a checkpoint are [simulated](docs/benchmarks.md#a-job-on-three-nodes).**
+A restarted job initialises for 8 s, during which ckptfs downloads its checkpoint.
+For [an assumed site](docs/benchmarks.md#wasted-time-at-three-sites) of 64 nodes, a formula turns
 these figures into the share of time that is wasted. It goes from {:.1f}% to {:.1f}% with blocking saves, and from
 {:.1f}% to {:.1f}% with asynchronous ones."""
 
