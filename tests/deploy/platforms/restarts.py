@@ -189,7 +189,8 @@ def test_lightning_with_six_tasks_resumes_beside_an_evaluation(slurm, store):
     allow("end")
     assert evaluation.wait_for_end() == "COMPLETED"
     assert evaluation.lines("evaluated") == ["evaluated [3.0]", "evaluated [5.0]"]
-    assert on_login_node("latest").startswith(f"{run}/step=5.ckpt ")
+    # both hold step 5, and last.ckpt counts as the later save if it took over TWIN_NS
+    assert on_login_node("latest").startswith((f"{run}/step=5.ckpt ", f"{run}/last.ckpt "))
 
 
 if __name__ == "__main__":
