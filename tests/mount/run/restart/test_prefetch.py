@@ -81,6 +81,7 @@ def test_report_says_that_the_checkpoint_came_from_the_store(site):
 
 
 @long
+@pytest.mark.timed  # a node that is silent for LATE_S is passed over for the store
 @pytest.mark.parametrize("writer", ["bare", "job"])
 def test_each_byte_leaves_the_store_once(site, store, writer):
     """All nodes read one file, and each reads the share of another."""
