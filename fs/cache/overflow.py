@@ -7,7 +7,7 @@ Invariants:
 - A slow answer is no error, because shared filesystems often pause.
 - Each file stays open. The event loop gets duplicates of that descriptor, and the status that the kernel has cached.
   New times stay in memory until a thread has stored them.
-- Before a close or an fsync returns, the symlink `FILE.closed` records the file's path. A later job deletes only files
+- Before a close or an fsync returns, `FILE.closed` records the file's path. A later job deletes only files
   without that record: the others may be the only copy of a save.
 - A file for whose copy the store has no space is *lent* to its upload, as a hard link. It must not change after that.
 - The worker makes all writes. Changes and written bytes are counted, because the times of such a filesystem may be
@@ -36,7 +36,7 @@ import trio
 from fs.cache.disk import SUFFIX, Disk
 from fs.errors import FsError
 from fs.storage.base import HIDDEN
-from fs.storage.directory.tree import Tree
+from fs.storage.directory.tree import NO_SYMLINK, Tree
 from fs.storage.object_metadata import name_of_part
 from fs.syscalls import cached_fstat, close_outside_loop, libc
 from fs.threads import run_in_thread
@@ -62,11 +62,26 @@ def is_overflow_path(path: str) -> bool:
     return bool(_NAME.fullmatch(os.path.basename(path)))
 
 
+def _write_record(key: str, name: str, directory_fd: int) -> None:
+    """Writes a symlink, which needs no block of a quota, or a file if the store has no symlinks."""
+    try:
+        os.symlink(key, name, dir_fd=directory_fd)
+    except OSError as error:
+        if error.errno not in NO_SYMLINK:
+            raise
+        with open(name, "xb", opener=partial(os.open, mode=0o600, dir_fd=directory_fd)) as file:
+            file.write(os.fsencode(key))
+
+
+def _read_record(path: Path) -> str:
+    return os.readlink(path) if path.is_symlink() else os.fsdecode(path.read_bytes())
+
+
 def _keep_only_closed(directory: Path, *, keeps_open: bool) -> int:
     """Deletes the files that were never closed, and links the others below `UNSAVED`. Returns their size."""
     for file in directory.glob(f"*{SUFFIX}"):
         try:
-            key = os.readlink(f"{file}{CLOSED}")
+            key = _read_record(Path(f"{file}{CLOSED}"))
         except FileNotFoundError:
             if not keeps_open:
                 file.unlink()
@@ -252,7 +267,7 @@ class Overflow(Disk):
         with self._recording:
             if (key := self._keys.get(name)) and key != self._recorded.get(name):
                 fd, spare = self._directory(), secrets.token_hex(8)
-                os.symlink(key, spare, dir_fd=fd)
+                _write_record(key, spare, fd)
                 os.rename(spare, name + CLOSED, src_dir_fd=fd, dst_dir_fd=fd)
                 self._recorded[name] = key
 

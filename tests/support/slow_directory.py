@@ -3,6 +3,7 @@
 - Large reads share one limit, and large writes another. A change of a name and an open take 2 ms, an fsync 20 ms.
 - An open by another process than the last empties the file's page cache, so no node profits from another's reads.
 - As on NFS, a killed process does not wait for its write, and there are no O_TMPFILE, xattrs or flags of renameat2.
+- As on SMB, there are no new symlinks.
 """
 
 import collections

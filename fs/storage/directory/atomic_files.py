@@ -41,7 +41,15 @@ from fs.storage.directory.attributes import (
 )
 from fs.storage.directory.directories import STAGING, Directories
 from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, if_permitted, read_acl
-from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden, is_record, sync_parent
+from fs.storage.directory.tree import (
+    MISSING,
+    NO_SYMLINK,
+    Tree,
+    descriptor,
+    is_hidden,
+    is_record,
+    sync_parent,
+)
 from fs.storage.local_ids import local_gid
 from fs.storage.object_metadata import ALL_READERS, parse_metadata
 from fs.syscalls import copy_file_range, memfd_create
@@ -270,7 +278,7 @@ class AtomicFiles:
             try:
                 os.symlink(target, path)
             except OSError as error:
-                if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.ENAMETOOLONG):
+                if error.errno in NO_SYMLINK:
                     return None
                 raise
             etag = self._finish_symlink(path, key, meta, target_tag(target) + secrets.token_hex(8))

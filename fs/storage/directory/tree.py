@@ -40,6 +40,7 @@ from fs.storage.object_metadata import (
 PATH_MAX_BYTES = 4095
 HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PIECE_TABLES, PROBES
 MISSING = FileNotFoundError, NotADirectoryError
+NO_SYMLINK = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.ENAMETOOLONG
 # These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
 _REFUSED = frozenset(
     (

@@ -75,3 +75,19 @@ def test_overflow_and_stale_look_outwait_a_pause(site, shared):
         time.sleep(30)
     task.succeeds()
     assert (shared.on_server / "run/large.pt").stat().st_size == 24 * MIB
+
+
+@pytest.mark.long
+def test_store_without_symlinks_keeps_only_the_closed_overflow(site, shared):
+    with pytest.raises(OSError, match="not implemented"):
+        (site.store / "link").symlink_to("target")
+    (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
+    site.config.write_text('[[rules]]\npath = "kept.pt"\npersist = "never"\n')
+    script = """cp "$SHARED/data" kept.pt
+        { cat "$SHARED/data"; echo stalls >&2; await never; } | tee torn.pt > /dev/null"""
+    task = start(site, script)
+    task.until_printed("stalls")
+    task.kill_all()
+    site.start("true", "--mountpoint", str(site.store), node="b").succeeds()
+    (file,) = site.store.glob(".ckptfs-tier/overflow-*/*.data")
+    assert (file.parent / "unsaved/kept.pt").read_bytes() == data
