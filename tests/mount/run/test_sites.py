@@ -223,7 +223,10 @@ def test_newer_save_in_ram_stops_a_job_without_a_mount(site, before, after):
 def test_killed_job_whose_saves_are_stored_stops_no_job(site, layout):
     site.kill_after(layout, "echo {} > progress.json; exec 5> train.log; echo loss >&5")
     assert {"on-bare", "trained to 2"} <= {*site.submit(layout, {"a": NO_DEVICE}).wait()}
-    assert "does not see the RAM of the last start" in site.output
+    # the `wait` of the other rank may have uploaded both files
+    outputs = site.run / "progress.json", site.run / "train.log"
+    is_stored = all(path.exists() and path.stat().st_size for path in outputs)
+    assert ("does not see the RAM of the last start" in site.output) != is_stored
     assert {"on-mount", "trained to 3"} <= {*site.submit(layout).wait()}
 
 
