@@ -493,7 +493,8 @@ class ComparedSave:
         if len(self.present.get(role, ())) > len(self.usual.get(role, ())):
             return f"all files like {max(self.present[role])}"
         old = self.facts.group_of(key)
-        for file in self.save.large:
+        made = (write for write in self.save.writes if write.kind is Kind.DIRECTORY)
+        for file in (*self.save.large, *made):
             new = self.facts.group_of(file.key)
             if old and new and new.series == old.series and old.label in key:
                 return key.replace(old.label, new.label)

@@ -337,7 +337,7 @@ def _bootstrap_lines(agent: dict[str, Any]) -> Lines:
     if agent["has_quorum"] and members:
         names = ", ".join(one["node"] + ("" if one["alive"] else " (dead)") for one in members)
         is_safe = sum(member["alive"] for member in members) >= 3
-        advice = "" if is_safe else "; it survives the loss of a node only with three live nodes"
+        advice = "" if is_safe else "; it needs three live nodes to survive the next loss"
         yield f"etcd runs on {names}{advice}", ""
     for problem in agent["problems"]:
         yield problem, "red"

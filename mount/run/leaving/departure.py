@@ -70,7 +70,8 @@ class JobDeparture:
         status = EXIT_NOT_DURABLE if problem else self._report_conflicts()
         end = JobEnd(began_ns, period, frozenset(silent))
         costs = last_line(mount.run, mount.settings, end) if speaks and not problem else ""
-        if speaks and is_unwritten and not (problem or self._command.status):
+        only_uploads = list(mount.command) == ["true"]  # the remedy that messages name
+        if speaks and is_unwritten and not (problem or self._command.status or only_uploads):
             say_error(summary.unwritten_line(mount.run, self._options.directory))
         if stored is not None:
             if not (problem or keeps):

@@ -354,3 +354,9 @@ def test_a_rank_is_no_evaluator_because_its_child_is_one():
     child = replace(child, parent=first.id, born_ns=born_ns, loaded=loaded)
     job = job_of(first, {one.id: one for one in (first, second, child)}, recognise)
     assert undone(decide(job, Facts())) == "model.pt"
+
+
+def test_reason_names_the_marker_of_a_save_that_is_only_a_directory():
+    replay = played(*3 * ["step_#/__0_0.distcp step_#/.metadata"], "")
+    replay.save([Call(0, "mkdir", "run/step_4")])
+    assert decided(replay, NODE_LOST).reason.endswith("written run/step_4/.metadata")

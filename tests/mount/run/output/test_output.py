@@ -105,6 +105,14 @@ def test_job_that_saves_beside_the_mount_is_told(site):
 
 @pytest.mark.mount
 @pytest.mark.long
+def test_command_that_only_uploads_gets_no_warning(site):
+    (first := site.start(saves(1))).succeeds()
+    done = first.node.cli("run", "--over", str(site.store), "--", "true")
+    assert "/step_1" in done.stderr and "warning" not in done.stderr
+
+
+@pytest.mark.mount
+@pytest.mark.long
 def test_last_lines_of_a_reader_a_new_run_and_a_moved_directory(site):
     def output_of(script):
         (task := site.start(script, CKPTFS_UMOUNT_DRAIN_S=5)).wait()
