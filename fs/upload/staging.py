@@ -232,7 +232,12 @@ class Staging:
         }
         weights = sum(attr.size > SMALL_BYTES for attr in files.values())
         can_mix = weights > 1 or any(self._snapshot[key].old for key in files)
-        if ((self._is_exact and can_mix) or self._open.taken) and len(medium) <= MAX_STAGED:
+        # a forced cut may be a whole save too, and has an intent only if its contents are staged
+        replaced = (found for found in map(self._snapshot.__getitem__, files) if found.old)
+        is_save = self._is_exact or any(
+            may_hold_weights(found.key, found.size) and not found.is_output for found in replaced
+        )
+        if ((is_save and can_mix) or self._open.taken) and len(medium) <= MAX_STAGED:
             self._staged = {
                 key
                 for key in medium
