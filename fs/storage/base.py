@@ -399,6 +399,9 @@ class PlainDirectory(Protocol):
         """Removes a hidden directory of a switch, if it exists."""
         ...
 
+    def abort_unstarted(self, key: str) -> None:
+        """Removes the remains of an interrupted `start`. They do not show their key, so those of other keys go too."""
+
     def abort_others(self, prefix: str, upload_ids: Container[str | None]) -> None:
         """Aborts this user's uploads below a prefix, except some."""
         ...

@@ -67,6 +67,7 @@ _KEY_AT = {
     "complete_as": 0,
     "remove_staged": 0,
     "abort_others": 0,
+    "abort_unstarted": 0,
 }  # position of the key that a call changes
 
 

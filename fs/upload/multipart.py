@@ -25,7 +25,14 @@ import trio
 
 from fs.cache.pins import Pin
 from fs.errors import FsError
-from fs.storage.base import PIECE_BYTES, ObjectChanged, StoreRefused, UploadedPart, UploadMissing
+from fs.storage.base import (
+    PIECE_BYTES,
+    ObjectChanged,
+    StoreRefused,
+    UploadedPart,
+    UploadMissing,
+    as_directory,
+)
 from fs.storage.body import FileBody
 from fs.storage.checksums import Digests, hash_file, table_bytes_for
 from fs.storage.object_metadata import metadata_of
@@ -414,6 +421,9 @@ class AbandonedUploads:
         transfer = self._transfer
         if entry.upload_id is None:
             upload_ids = await self._find_orphans(entry)
+            if upload_ids == [] and (directory := as_directory(transfer.store)):
+                abort = functools.partial(directory.abort_unstarted, entry.key)
+                await self._ask(entry.key, "aborting the upload of", abort)
         else:
             upload_ids = None if self._is_wanted(entry) else [entry.upload_id]
         if upload_ids is None:

@@ -66,14 +66,16 @@ class MultipartFiles:
         self._tree = tree
         self._directories = directories
         self._borrowing = threading.Lock()
+        self._starting: set[str] = set()
 
     def start(self, key: str, meta: Meta, part_bytes: int) -> str:
         """Starts an upload. Returns its ID."""
         upload_id = secrets.token_hex(16)
-        with self._tree.hidden("uploads/") as folder:
-            self._directories.make_staging(key, folder + upload_id.encode())
         info = msgspec.json.encode(_UploadInfo(key, dict(meta), part_bytes, time.time_ns()))
+        self._starting.add(upload_id)
         try:
+            with self._tree.hidden("uploads/") as folder:
+                self._directories.make_staging(key, folder + upload_id.encode())
             with self._tree.directory(f"{_UPLOADS}{upload_id}/") as upload:
                 self._directories.create_at_home(key, upload + b"data")
                 with open(upload + b"about", "xb") as file:
@@ -81,6 +83,8 @@ class MultipartFiles:
         except OSError:
             self.remove(key, upload_id)
             raise
+        finally:
+            self._starting.remove(upload_id)
         return upload_id
 
     def put_part(
@@ -207,6 +211,13 @@ class MultipartFiles:
                         key = info.key if (info := _read_info(upload)) else prefix
                     if upload_id not in upload_ids and key.startswith(prefix):
                         self.remove(key, upload_id)
+
+    def remove_unstarted(self) -> None:
+        """Removes the directories without `about` that a crash inside `start` leaves."""
+        with contextlib.suppress(*MISSING), self._tree.directory(_UPLOADS) as folder:
+            for upload_id in {*map(os.fsdecode, os.listdir(folder))} - self._starting:
+                with contextlib.suppress(PermissionError):
+                    self.remove("", upload_id)  # no started upload has this key
 
     def pending(self, key: str) -> list[PendingUpload]:
         """Returns the uploads to a key. Those of other users are private."""

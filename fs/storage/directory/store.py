@@ -282,6 +282,10 @@ class DirectoryStore:
             self._uploads.remove_others(prefix, upload_ids)
             self._directories.sweep(only_files_of_users=True)
 
+    def abort_unstarted(self, key: str) -> None:
+        with self._errors("aborting the uploads to", key):
+            self._uploads.remove_unstarted()
+
     def set_times(self, key: str, times_ns: Mapping[str, int]) -> None:
         with self._errors("setting the times of the directories of", key):
             for prefix, mtime_ns in times_ns.items():

@@ -71,3 +71,18 @@ def test_directory_goes_although_nfs_keeps_its_open_files(tmp_path, name):
     assert (tmp_path / "step_3").exists() == (is_of_user := name == ".nfs.conf")
     store.abort_others("", ())
     assert len(list(tmp_path.rglob(name))) == is_of_user
+
+
+def test_only_an_upload_whose_start_was_interrupted_is_removed(tmp_path, monkeypatch):
+    store, uploads = DirectoryStore(str(tmp_path)), tmp_path / ".ckptfs-tier/uploads"
+    started, interrupted = (store.start("a.pt", {}, 8) for _ in range(2))
+    (uploads / interrupted / "about").unlink()
+    create = store._directories.create_at_home
+
+    def create_and_sweep(*arguments):
+        create(*arguments)
+        store.abort_unstarted("a.pt")
+
+    monkeypatch.setattr(store._directories, "create_at_home", create_and_sweep)
+    starting = store.start("b.pt", {}, 8)
+    assert {path.name for path in uploads.iterdir()} == {started, starting}
