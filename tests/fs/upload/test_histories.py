@@ -20,7 +20,7 @@ import pytest
 import trio
 
 from fs.policy.rules import Rule
-from fs.storage.base import ObjectStore
+from fs.storage.base import OWNER_KEY, ObjectStore
 from fs.storage.directory.store import DirectoryStore
 from tests.support.nodes.history import PART, History
 from tests.support.nodes.memory_store import MemoryStore
@@ -36,7 +36,9 @@ def make_store(kind: str, directory: Path) -> ObjectStore:
     if kind == "memory":
         return MemoryStore(min_part_bytes=1)
     (directory / "store").mkdir()
-    return DirectoryStore(str(directory / "store"))
+    store = DirectoryStore(str(directory / "store"))
+    store.put(OWNER_KEY, b"", {})  # it shows which intents are the mount's own
+    return store
 
 
 def run_history(seed: int, kind: str) -> Counter[str]:

@@ -156,7 +156,7 @@ def interrupted(tmp_path):
         mortal, before, after = lose_node(base, "directory", SAVES["fixed names"], requests)
         if files_of(mortal.store) != before:
             break
-    assert files_of(mortal.store) != after
+    assert files_of(mortal.store) != after and mortal.store.list(INTENTS, deep=True).objects
     return mortal.store, base / "store"
 
 

@@ -89,6 +89,7 @@ class WatchedStore:
                     top + one
                     for move in key
                     for top in (move.source, move.key)
+                    if STAGING not in top
                     for one in move.names
                 )
                 history.note_change(name, *keys)
@@ -281,6 +282,11 @@ class History:
             found = self.objects.get(key)
             if found is None or found.data != held:
                 self.fail(f"{key} differs from the uploaded contents")
+        with trio.move_on_after(600):  # a failed removal is repeated after a pause
+            while hidden := list(self.directory.rglob(f"{STAGING}*")):  # noqa: ASYNC110
+                await trio.sleep(10)
+        if hidden:
+            self.fail(f"hidden directories are left: {hidden}")
         wanted = self.files()
         if self._uploads_all and self.objects != wanted:
             missing = sorted(wanted.keys() - self.objects.keys())
