@@ -61,10 +61,7 @@ def test_rotation_removes_an_evaluated_checkpoint(play, tmp_path):
     play(story)
 
 
-def test_renamed_checkpoint_keeps_its_evaluation(play, tmp_path, request):
-    if request.node.callspec.params["play"] == "cluster":
-        expect_failure(request, "a directory that moves file by file leaves unknown files behind")
-
+def test_renamed_checkpoint_keeps_its_evaluation(play, tmp_path):
     async def story(cluster, node):
         await save(cluster, node, 1, 2)
         fill(tmp_path, ["runs/z/step_1/eval.json"])
