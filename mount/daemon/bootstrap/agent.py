@@ -234,7 +234,8 @@ class Agent:
             self._is_starting = False
         elif waited_s > QUORUM_WAIT_S and (not self._is_patient or await self._has_dead_member()):
             raise CkptfsError(
-                f"{self._quorum_advice()}; to give up that cluster instead, remove {self._state.path}"
+                f"{self._quorum_advice()}; to give up that cluster and its files that are not uploaded, "
+                f"remove {self._state.path}"
             )
         _send(self._link, {"type": "opening" if self._is_starting else "opened"})
 
