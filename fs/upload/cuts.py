@@ -28,9 +28,11 @@ from fs.keeper.site import Site
 from fs.metadata.sidecars import SUFFIXES
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import PersistMode
+from fs.policy.series import UploadAction
 from fs.storage.base import SPARE
 from fs.types import Attr
 from fs.upload.context import TransferContext
+from fs.upload.differences import Difference
 from fs.upload.plan import PathSet
 from fs.upload.save_signs import SHORT_S, SaveSigns, is_complete, time_of
 from fs.upload.scheduler import Schedule
@@ -303,13 +305,20 @@ class Cuts:
         if awaited:
             return LAST_SAVE_S
         changes = self._differences.units.get(signs.unit, {})
-        outputs = filter(None, map(changes.get, self._differences.outputs))
+        outputs = list(filter(None, map(changes.get, self._differences.outputs)))
         has_outputs = not all(map(is_plain_log, outputs))
-        others_wait = has_outputs or signs.has_files_beside()
+        others_wait = has_outputs or signs.has_files_beside() or any(map(self._is_overdue, outputs))
         if signs.writing and others_wait and not signs.replaces_weights():
             return 0.75 * self._book.settle_ns / 1e9  # a forced cut leaves out the running save
         has_target |= has_outputs
         return (2 * self._book.settle_ns if has_target or not signs.series else PATIENCE_NS) / 1e9
+
+    def _is_overdue(self, lines: Difference) -> bool:
+        """Returns whether a log has not gone beside the round. It cannot pass a file that may be mapped."""
+        now_ns = self._transfer.now_ns()
+        waited_ns = now_ns - max(lines.since_ns, lines.old.at_ns if lines.old else 0)
+        is_due = self._schedule.decide(lines, now_ns).action is UploadAction.UPLOAD
+        return is_due and waited_ns > self._book.settle_ns
 
 
 def _has_missed_a_pause(unit: _Unit, signs: SaveSigns) -> bool:
