@@ -16,6 +16,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.recovery.comparison import DUE_NS
 from fs.recovery.mixtures import LAG_SHARE
+from fs.recovery.writes import Writer
 
 
 def late_part(
@@ -30,7 +31,7 @@ def late_part(
         return None
     authors = book.writers.authors(save.data())
     is_running = any(not writer.ended_ns for writer in authors)
-    may_be_undone = is_running or bool(series.deaths) or waited_ns < DUE_NS
+    may_be_undone = is_running or _is_end_undecided(series, authors, now_ns) or waited_ns < DUE_NS
     margin_ns = LAG_SHARE * (save.saved_ns - old.saved_ns)
     for other in _other_parts(book, series) if authors else ():
         saves = other.history.since_complete()
@@ -39,6 +40,23 @@ def late_part(
         if may_be_undone or other.deaths or saves[-1].listing.writing:
             return other
     return None
+
+
+def may_lack_commit(book: SeriesBook, series: KeptSeries, now_ns: int) -> bool:
+    """Returns whether a save without its `commit` counts as final, while another rank may yet prove to have died."""
+    save = series.history.saves[-1]
+    if save.is_committed or save.last_ns <= series.record.accepted_ns:
+        return False
+    if not book.grouping.policy.commit_for(file.key for file in save.data()):
+        return False
+    authors = book.writers.authors(save.data())
+    has_ended = bool(authors) and all(writer.has_ended_well for writer in authors)
+    return has_ended and _is_end_undecided(series, authors, now_ns)
+
+
+def _is_end_undecided(series: KeptSeries, authors: list[Writer], now_ns: int) -> bool:
+    """Returns whether a recovery may follow. The record of a process can show its end before the series hears of it."""
+    return bool(series.deaths) or any(now_ns - writer.ended_ns < DUE_NS for writer in authors)
 
 
 def may_have_more_ranks(book: SeriesBook, series: KeptSeries, now_ns: int) -> bool:

@@ -34,7 +34,7 @@ from fs.keeper.companions import Companions
 from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
-from fs.keeper.late_parts import late_part, may_have_more_ranks
+from fs.keeper.late_parts import late_part, may_have_more_ranks, may_lack_commit
 from fs.keeper.letting_go import let_go
 from fs.keeper.listing import SeriesReader
 from fs.keeper.parts import learn_parts
@@ -350,6 +350,8 @@ class Reviewer:
         if series.record.parts and not self._book.has_followed:
             return True  # the store may lack the rest
         if may_have_more_ranks(self._book, series, self._names.now_ns()):
+            return True
+        if may_lack_commit(self._book, series, self._names.now_ns()):
             return True
         if (late := late_part(self._book, series, old, self._names.now_ns())) is not None:
             series.late_part = late

@@ -176,6 +176,27 @@ def test_a_commit_ends_a_save(name, place):
     play(WITH_COMMIT[name], place, rules=COMMIT)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("place", ["alone", "cluster"])
+@pytest.mark.parametrize("name", ["two directories", "one for each directory"])
+def test_a_review_just_after_an_end_frees_no_checkpoint(name, place):
+    for seed in range(1, 10):
+        play(WITH_COMMIT[name], place, rules=COMMIT, seed=seed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("last", ["x/a.pt 20s !0 1:!0", "x/a.pt !0 1:!0"])
+def test_a_final_save_without_its_commit_is_uploaded(last):
+    async def story(cluster):
+        node = await cluster.add()
+        await Story(cluster, node).play(f"{saves('x/a.pt 3s 1:y/b.pt meta.json')} {last} 30s")
+        assert cluster.store._objects["run/x/a.pt"].data == (await tree_of(node))["run/x/a.pt"]
+        series = node.parts.keeper.book.series["run/x/*"]
+        assert [series.record.store.safe] == series.history.candidates()
+
+    run(story, **ALONE, rules=COMMIT)
+
+
 def test_a_save_without_its_commit_goes_with_its_node():
     play(f"{saves(META)} | {PAIR} 70s !lost", "cluster", rules=COMMIT)
 
