@@ -48,6 +48,7 @@ def create(path, mode="delete"):
 
 def steps(path):
     with connect(path) as database:
+        database.execute("pragma busy_timeout=60000")  # the locks of a lost node end with its lease
         assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
         return [step for (step,) in database.execute("select * from steps")]
 

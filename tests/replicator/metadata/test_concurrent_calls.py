@@ -6,6 +6,7 @@ their requests again. CKPTFS_CALL_HISTORIES="7 8 9" repeats histories, "100-900"
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import operator
@@ -21,6 +22,7 @@ import trio
 import trio.testing
 
 from fs.errors import FsError
+from fs.metadata.catalog import EditRefused
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, DirEntry, Op
 from tests.support.linearisability import Call, History
@@ -142,9 +144,11 @@ class Process:
         await self._close(fh)
 
     async def _close(self, fh: int) -> None:
-        await self._ask(lambda vfs: vfs.flush(fh))
-        del self._node.handles[fh]
-        await self._node.request(lambda vfs: vfs.release(fh))
+        try:
+            await self._ask(lambda vfs: vfs.flush(fh))
+        finally:
+            del self._node.handles[fh]
+            await self._node.request(lambda vfs: vfs.release(fh))
 
     # system calls
 
@@ -153,7 +157,9 @@ class Process:
         if found is not None:
             raise FsError(errno.EEXIST)
         fh, _ = await self._request("create", *place, 0o644, EXCLUSIVE)
-        await self._finish(fh, data)
+        # Another node can overwrite the open file. The kernel does not repeat a close that loses this conflict.
+        with contextlib.suppress(EditRefused):
+            await self._finish(fh, data)
 
     async def write(self, path: str, data: bytes) -> None:
         place, found = await self._place(path)
@@ -203,7 +209,9 @@ class Process:
             return await vfs.readdir(attr.ino, 0)
 
         names = [os.fsdecode(each.name) for each in await self._ask(entries)]
-        return tuple(sorted(name for name in names if not name.startswith("new")))
+        return tuple(
+            sorted(name for name in names if not name.startswith(("new", ".ckptfs-aside")))
+        )
 
     async def unlink(self, path: str) -> None:
         await self._remove(path, "unlink", is_directory=False)
