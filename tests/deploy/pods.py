@@ -104,7 +104,10 @@ class Pod:
         (container,) = self.spec["containers"]
         command = self.command(container, container[kind]["exec"]["command"])
         timeout_s = container[kind]["timeoutSeconds"]
-        return subprocess.run(command, check=False, timeout=timeout_s).returncode == 0
+        try:
+            return subprocess.run(command, check=False, timeout=timeout_s).returncode == 0
+        except subprocess.TimeoutExpired:
+            return False  # as for the kubelet, which then probes again
 
 
 def _expand_variables(text: str, env: Mapping[str, str]) -> str:
