@@ -72,6 +72,7 @@ class _Inode:
         all_written = all_allowed = ALWAYS
         while ranges and all_written:
             start, stop = ranges.pop()
+            is_part = not {start, stop} <= ends
             written = allowed = 0
             for edit in self.edits:
                 if edit.start <= start < edit.stop:
@@ -79,7 +80,8 @@ class _Inode:
                     if edit.explains(found, start, stop):
                         written |= _since(edit.instant)
                         allowed |= _since(edit.instant)
-            if not written and stop - start > 1:  # a write may survive in part
+            # A write may survive in part, and a few such bytes can equal an older write by chance.
+            if stop - start > 1 and (not written or (is_part and stop - start <= 8)):
                 ranges += [(start, (start + stop) // 2), ((start + stop) // 2, stop)]
             else:
                 all_written &= written
