@@ -1,5 +1,6 @@
 """A job whose supervisor dies inside a save resumes from the save before, unless it can finish that save."""
 
+import os
 import subprocess
 import sys
 
@@ -19,8 +20,8 @@ for line in sys.stdin:
 """
 
 
-@pytest.mark.parametrize("is_torn", [True, False], ids=["torn", "goes on"])
-def test_the_next_mount_undoes_only_an_interrupted_save(make_mount, lane, tmp_path, is_torn):
+@pytest.mark.parametrize("end", ["torn", "goes on", pytest.param("zombie", marks=pytest.mark.long)])
+def test_the_next_mount_undoes_only_an_interrupted_save(make_mount, lane, tmp_path, end):
     mount = make_mount(lane=lane, extra_args=(store := ("--durable", str(tmp_path))))
     (run := mount.path / "run").mkdir()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -35,16 +36,20 @@ def test_the_next_mount_undoes_only_an_interrupted_save(make_mount, lane, tmp_pa
             write("optim.bin", step)
             mount.cli("wait", str(run))
         write("model.bin", 4)
-        if is_torn:
+        if end == "torn":
             write("optim.bin", "4 open")
+        elif end == "zombie":  # as in a container whose first process reaps no orphans
+            write("optim.bin.tmp", "4 open")
         mount.kill_supervisor()
-        if is_torn:
+        if end != "goes on":
             job.kill()
+            os.waitid(os.P_PID, job.pid, os.WEXITED | os.WNOWAIT)
+        if end == "torn":
             job.wait()
         mount.mount(extra_args=store)
-        if not is_torn:
+        if end == "goes on":
             assert (run / "model.bin").read_bytes() == b"4" * SIZE
             write("optim.bin", 4)
 
     loaded = subprocess.check_output(["cat", run / "model.bin", run / "optim.bin"])
-    assert (set(loaded), len(loaded)) == (set(b"3" if is_torn else b"4"), 2 * SIZE)
+    assert (set(loaded), len(loaded)) == (set(b"4" if end == "goes on" else b"3"), 2 * SIZE)
