@@ -92,10 +92,10 @@ def test_next_step_has_each_finished_save(seed, request, tmp_path):
             result = oracle.judge(oracle.identify(found), script.stop)
             assert not result.faults, (place, result)
             if result.loads != result.loads_without_ckptfs:
-                assert isinstance(result.loads, int) and result.loads >= result.saves, (
-                    place,
-                    result,
-                )
+                # Without replicas, only the saves that were chosen for the store can return.
+                is_repaired = len(before) == 1 and not isinstance(result.loads_without_ckptfs, int)
+                least = 1 if is_repaired else result.saves
+                assert isinstance(result.loads, int) and result.loads >= least, (place, result)
 
 
 @pytest.mark.usefixtures("_nothing_left")

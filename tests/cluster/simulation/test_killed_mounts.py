@@ -6,7 +6,9 @@ from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_evidence import ALONE, META, PAIR, PLACES, RANKS
 from tests.cluster.simulation.test_last_saves import second_node
+from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
+from tests.support.virtual import processes
 from tests.support.virtual.cluster import run
 from tests.support.virtual.commands import status_of
 
@@ -75,5 +77,23 @@ def test_the_next_job_is_safe_and_outlives_another_mount():
         assert not (await status_of(node, "run")).problems
         await mount_again(cluster, node)
         assert await tree_of(node) == job.wanted
+
+    run(story, **ALONE)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="one mount holds only the store's checkpoints"
+)
+def test_one_mount_over_a_slow_store_returns_to_its_last_whole_save():
+    async def story(cluster):
+        def delay(call, when):
+            if call.operation in ("put", "put_part") and when == "before" and ".pt" in call.key:
+                processes.block_on(cluster.sleep, 50)
+
+        job = Story(cluster, await cluster.add())
+        await job.play(saves(META))
+        cluster.store.plan = FaultPlan(delay)
+        await job.check(f"{saves(META)} | {PAIR}... !kill")
 
     run(story, **ALONE)
