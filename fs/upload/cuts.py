@@ -314,7 +314,7 @@ class Cuts:
         return (2 * self._book.settle_ns if has_target or not signs.series else PATIENCE_NS) / 1e9
 
     def _is_overdue(self, lines: Difference) -> bool:
-        """Returns whether a log has not gone beside the round. It cannot pass a file that may be mapped."""
+        """Returns whether the upload of a log is late. That happens behind a file that may be mapped."""
         now_ns = self._transfer.now_ns()
         waited_ns = now_ns - max(lines.since_ns, lines.old.at_ns if lines.old else 0)
         is_due = self._schedule.decide(lines, now_ns).action is UploadAction.UPLOAD
