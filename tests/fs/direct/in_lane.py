@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import signal
 
 from fs.fuse.tickets import MARKS
 from mount.system.preload import lane_variables
@@ -12,6 +13,7 @@ from mount.system.run_dir import RunDir
 from tests.fs.direct.lib import attach
 from tests.mount.run.lib import JobSite, Task
 from tests.support.harness import Mount
+from tests.support.waiting import wait_until
 
 _used = set()
 
@@ -21,6 +23,13 @@ def _note_use(mount):
         _used.update(
             path for path in mount.run_dir.glob(f"*/arena/{MARKS}") if any(path.read_bytes())
         )
+
+
+def _kill_supervisors(mount):
+    """Kills the supervisor with its standby, which would continue a job's mount."""
+    os.killpg(os.getpgid(pid := mount.supervisor_pid), signal.SIGKILL)
+    wait_until(lambda: not mount.answers(), "the end of the mount")
+    return pid
 
 
 def pytest_configure():
@@ -34,6 +43,7 @@ def pytest_configure():
         os.environ.update(lane_variables(run.arena, self.path.stat().st_dev))
 
     Mount.mount = mount_for_a_job
+    Mount.kill_supervisor = _kill_supervisors
     Mount.close = lambda self: _note_use(self) or close(self)
     JobSite.start = lambda *arguments, **more: start(*arguments, "--force-plain", **more)
     Task.wait = lambda self: _note_use(self.node) or wait(self)  # a clean end erases the marks

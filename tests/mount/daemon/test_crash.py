@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness import Mount, kill_pid, pid_alive
+from tests.support.harness import Mount, kill_pid
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workloads import seeds
 
@@ -383,9 +383,7 @@ def test_supervisor_killed_then_mounted_again(
     unlinked.flush()
     os.unlink(mount.path / "gone")
     still_open = os.open(mount.path / "f3", os.O_RDWR)
-    worker = mount.worker_pid
     mount.kill_supervisor()
-    wait_until(lambda: not pid_alive(worker), "the end of the worker")
     with pytest.raises(OSError) as failed:
         os.listdir(mount.path)
     assert failed.value.errno in (errno.ENOTCONN, errno.ECONNABORTED)
