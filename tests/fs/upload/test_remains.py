@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from fs.storage.base import HIDDEN, MANIFESTS, OWNER_KEY
+from fs.storage.base import HIDDEN, MANIFESTS, OWNER_KEY, StoreFailed
 from fs.storage.directory.store import DirectoryStore
 from fs.upload.remains import UPLOADS_KEY
 from tests.support.tiers import mostly_long
@@ -86,3 +86,19 @@ def test_only_an_upload_whose_start_was_interrupted_is_removed(tmp_path, monkeyp
     monkeypatch.setattr(store._directories, "create_at_home", create_and_sweep)
     starting = store.start("b.pt", {}, 8)
     assert {path.name for path in uploads.iterdir()} == {started, starting}
+
+
+@pytest.mark.parametrize("step", ["make_staging", "create_at_home"])
+def test_a_start_that_another_node_removes_can_be_repeated(tmp_path, monkeypatch, step):
+    store, other = (DirectoryStore(str(tmp_path)) for _ in range(2))
+    call = getattr(store._directories, step)
+
+    def call_and_sweep(*arguments):
+        call(*arguments)
+        other.abort_unstarted("a.pt")
+
+    with monkeypatch.context() as patch, pytest.raises(StoreFailed):
+        patch.setattr(store._directories, step, call_and_sweep)
+        store.start("b.pt", {}, 8)
+    repeated = store.start("b.pt", {}, 8)
+    assert os.listdir(tmp_path / ".ckptfs-tier/uploads") == [repeated]
