@@ -10,6 +10,7 @@ import trio.testing
 
 from fs.storage.base import StoreError, StoreRefused
 from fs.storage.retry import Backoff, KeyRefused, StoreCaller
+from tests.support.mock_clock import run_on_mock_clock
 
 
 def test_waits_grow_to_a_limit_with_full_jitter() -> None:
@@ -55,7 +56,7 @@ def test_success_after_a_refusal_retries_all_others() -> None:
         assert max(done_s) - min(done_s) < 1.0
         assert min(done_s) < 661.0
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.02))
+    run_on_mock_clock(main)
 
 
 def test_successful_part_does_not_hide_that_another_fails() -> None:
@@ -72,7 +73,7 @@ def test_successful_part_does_not_hide_that_another_fails() -> None:
             nursery.cancel_scope.cancel()
         assert not caller.troubles
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.02))
+    run_on_mock_clock(main)
 
 
 def test_retries_still_wait_after_a_refusal_has_ended() -> None:
@@ -90,7 +91,7 @@ def test_retries_still_wait_after_a_refusal_has_ended() -> None:
             await caller.call("model", "uploading", call)
             assert trio.current_time() > began_s
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.02))
+    run_on_mock_clock(main)
 
 
 def test_refused_key_is_set_aside_until_it_is_due() -> None:

@@ -11,7 +11,6 @@ from unittest import mock
 
 import pytest
 import trio
-import trio.testing
 
 from fs.errors import FsError
 from fs.metadata.database import Index
@@ -31,6 +30,7 @@ from replicator.metadata.records import (
     replace,
 )
 from replicator.metadata.transactions import SLOTS
+from tests.support.mock_clock import run_on_mock_clock
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, ModelCache, Node
 
@@ -59,7 +59,7 @@ def run_nodes(
         for node in nodes:
             node.close()
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_on_mock_clock(main)
 
 
 async def die_after_next_change(
@@ -120,7 +120,7 @@ def test_late_request_of_a_replaced_worker_changes_nothing(tmp_path: Path) -> No
             nursery.cancel_scope.cancel()
         node.close()
 
-    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_on_mock_clock(scenario)
 
 
 def in_cluster(tmp_path: Path, scenario: Callable[[Node, Node], Awaitable[None]]) -> None:

@@ -19,13 +19,13 @@ from typing import Any, TypeVar
 
 import pytest
 import trio
-import trio.testing
 
 from fs.errors import FsError
 from fs.metadata.catalog import EditRefused
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, DirEntry, Op
 from tests.support.linearisability import Call, History
+from tests.support.mock_clock import run_on_mock_clock
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import ModelCache, Node
 from tests.support.tiers import by_tier
@@ -318,7 +318,6 @@ def test_concurrent_calls_are_linearisable(
 ) -> None:
     monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
     monkeypatch.setattr("trio._core._run._r", random.Random(seed))
-    clock = trio.testing.MockClock(autojump_threshold=0)
-    calls = trio.run(run_history, tmp_path, seed, choice, deaths, clock=clock)
+    calls = run_on_mock_clock(run_history, tmp_path, seed, choice, deaths)
     unexplained = History(calls).find_unexplained()
     assert unexplained is None, f"seed {seed}: {unexplained}"

@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 import trio
-import trio.testing
 
 from fs.types import RENAME_NOREPLACE, ROOT_INO
 from replicator.metadata.records import (
@@ -26,6 +25,7 @@ from replicator.metadata.records import (
     place_of,
 )
 from tests.fs.posix.test_side_by_side import Generator
+from tests.support.mock_clock import run_on_mock_clock
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import Node
 from tests.support.tiers import by_tier
@@ -364,17 +364,14 @@ def find_differences(one: dict[str, Any], two: dict[str, Any]) -> dict[str, tupl
 
 @pytest.mark.parametrize("seed", chosen())
 def test_nodes_agree_after_a_simulated_outage(tmp_path: Path, seed: int) -> None:
-    clock = trio.testing.MockClock(autojump_threshold=0)
-    trio.run(run_history, Cluster, tmp_path, seed, clock=clock)
+    run_on_mock_clock(run_history, Cluster, tmp_path, seed)
 
 
 @pytest.mark.parametrize("seed", chosen())
 def test_changes_without_conflicts_reach_all_nodes(tmp_path: Path, seed: int) -> None:
-    clock = trio.testing.MockClock(autojump_threshold=0)
-    trio.run(run_history, SeparateDirectories, tmp_path, seed, clock=clock)
+    run_on_mock_clock(run_history, SeparateDirectories, tmp_path, seed)
 
 
 @pytest.mark.parametrize("seed", chosen())
 def test_files_keep_their_last_contents_after_an_outage(tmp_path: Path, seed: int) -> None:
-    clock = trio.testing.MockClock(autojump_threshold=0)
-    trio.run(run_history, WithoutDeletions, tmp_path, seed, clock=clock)
+    run_on_mock_clock(run_history, WithoutDeletions, tmp_path, seed)

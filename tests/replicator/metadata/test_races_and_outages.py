@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 import trio
-import trio.testing
 
 from fs.metadata.catalog import EditRefused
 from fs.types import ROOT_INO
@@ -20,6 +19,7 @@ from replicator.etcd import Txn, TxnResult, Unavailable
 from replicator.metadata.records import name_key, sub_key, time_key, where_key
 from replicator.schema import node_key
 from tests.replicator.metadata.test_offline_simulation import Cluster, until_online
+from tests.support.mock_clock import run_on_mock_clock
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, Node
 
@@ -41,7 +41,7 @@ def with_nodes(
             node.close()
 
     def test(tmp_path: Path) -> None:
-        trio.run(main, tmp_path, clock=trio.testing.MockClock(autojump_threshold=0))
+        run_on_mock_clock(main, tmp_path)
 
     return test
 
@@ -372,7 +372,7 @@ async def write_foreign_keys(directory: Path) -> None:
 
 def test_foreign_keys_in_etcd_are_ignored(tmp_path: Path) -> None:
     """They are written by a user with etcdctl, or by another version of ckptfs."""
-    trio.run(write_foreign_keys, tmp_path, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_on_mock_clock(write_foreign_keys, tmp_path)
 
 
 def test_a_new_node_answers_only_after_it_has_read_the_namespace(tmp_path: Path) -> None:
@@ -397,6 +397,6 @@ def test_a_new_node_answers_only_after_it_has_read_the_namespace(tmp_path: Path)
             assert await late.apply("find", ("latest",)) is None
             nursery.cancel_scope.cancel()
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_on_mock_clock(main)
     for node in nodes:
         node.close()
