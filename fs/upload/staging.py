@@ -233,9 +233,9 @@ class Staging:
         weights = sum(attr.size > SMALL_BYTES for attr in files.values())
         can_mix = weights > 1 or any(self._snapshot[key].old for key in files)
         # a forced cut may be a whole save too, and has an intent only if its contents are staged
-        replaced = (found for found in map(self._snapshot.__getitem__, files) if found.old)
+        written = map(self._snapshot.__getitem__, files)
         is_save = self._is_exact or any(
-            may_hold_weights(found.key, found.size) and not found.is_output for found in replaced
+            may_hold_weights(found.key, found.size) and not found.is_output for found in written
         )
         if ((is_save and can_mix) or self._open.taken) and len(medium) <= MAX_STAGED:
             self._staged = {

@@ -1,5 +1,6 @@
 """A run has no pause if its RAM is full, or if other jobs always write in it. Its job still resumes from one save."""
 
+import contextlib
 import itertools
 import pickle
 
@@ -11,6 +12,7 @@ from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.cluster.simulation.test_last_saves import ALONE
 from tests.cluster.simulation.test_new_mounts import replace_node
+from tests.support.nodes.store_faults import FaultError, FaultPlan
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
@@ -94,3 +96,37 @@ def test_a_small_file_of_both_saves_returns_without_a_habit(name, returns):
         assert await tree_of(await replace_node(cluster, node)) == job.wanted
 
     run(story, **ALONE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("save", ["a.pt b.pt", "state.json a_#.pt b_#.pt", "x/a.pt y/b.pt"])
+def test_a_node_is_lost_at_each_request_for_small_weights(save, monkeypatch):
+    """The last save of a preempted job lacks a usual file, so the drain forces its cut."""
+    monkeypatch.setattr("tests.support.virtual.node.LARGE_BYTES", 8 << 20)
+
+    async def story(cluster):
+        def lose(call, when):
+            if when == "before" and next(requests) >= limit:
+                node.power_off()
+                raise FaultError("the node is lost")
+
+        cluster.is_job, requests = True, itertools.count()
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves(f"{save} ema.pt", pause_s=100))
+        states = [await tree_of(node)]
+        for word in save.replace("#", "4").split():
+            await job.play(word)
+            states.append(await tree_of(node))
+        cluster.store.plan = FaultPlan(lose)
+        with contextlib.suppress(OSError):
+            await node.ask("drain")
+        is_done, cluster.store.plan = node.is_alive, FaultPlan()
+        successor = await replace_node(cluster, node)
+        await cluster.sleep(150)
+        assert await tree_of(successor) in states, limit
+        return is_done
+
+    limit = 0
+    while not run(story, **ALONE, is_traced=False):
+        limit += 1
+    assert limit > 1
