@@ -98,7 +98,12 @@ class Journal:
                 ended_ns = self._with_writes(process).active_ns
                 self._update(process, ended_ns=ended_ns, status=NODE_LOST)
                 # A process that lives can write its next file, but cannot close an old one.
-                has_open = any(one.is_open and one.is_data for one in process.writes.values())
+                # Its last one may hold weights under any name, because the size is recorded later.
+                last = max(process.writes, default=0)
+                has_open = any(
+                    one.is_open and (one.is_data or serial == last)
+                    for serial, one in process.writes.items()
+                )
                 if was_killed and (has_open or not is_running(process.writer)):
                     interrupted.add(number)
         for number, process in self._processes.items():

@@ -87,7 +87,7 @@ class Story:
         elif ">" in word:
             await process.rename(*(f"run/{part}" for part in word.split(">")))
         elif word.endswith("..."):
-            await process.begin(key, data[: len(data) // 2])
+            await process.begin(key, data := data[: len(data) // 2])
         else:
             await process.write(key, data[: len(data) // 2] if word.endswith("~") else data)
         if word[0] == "+":

@@ -15,6 +15,7 @@ from tests.support.virtual.commands import status_of
 pytestmark = pytest.mark.slow
 
 STEP = "step_#/a.pt step_#/b.pt"
+RENAMED = "model.pt optim.pt.tmp optim.pt.tmp>optim.pt"
 # the words, and whether the processes live on
 STORIES = {
     "a torn file": (f"{saves(PAIR)} | {PAIR}... 2s", False),
@@ -22,6 +23,16 @@ STORIES = {
     "a smaller save long ago": (f"{saves(META)} model.pt 60s |", False),
     "a job that can finish its save": (f"{saves(PAIR)} model.pt 1s |", True),
     "a job that cannot close its file": (f"{saves(PAIR)} | {PAIR}... 2s", True),
+    "a temporary file that it cannot close": (
+        f"{saves(RENAMED)} | model.pt +optim.pt.tmp... 2s",
+        True,
+    ),
+    "an unknown file that it cannot close": (
+        f"{saves('model.pt moments')} | model.pt moments... 2s",
+        True,
+    ),
+    "a job with an old scratch file": (f"scratch.tmp... {saves(PAIR)} model.pt 1s |", True),
+    "a report after a whole save": (f"{saves(PAIR)} {PAIR} report.txt... 1s |", True),
     "a torn rank": (f"{saves(RANKS)} | {RANKS}... 2s", False),
     "numbered": (f"{saves(STEP)} | step_4/a.pt 1s", False),
     "a whole save": (f"{saves(META)} {META} 1s |", False),
