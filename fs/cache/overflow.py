@@ -357,6 +357,8 @@ class Overflow(Disk):
                 OSError
             ):  # `chmod -R g+rX` or `setfacl -R` was meant for the run
                 os.fchmod(fd, status.st_mode & 0o7000 | 0o700)
+                # SMB can ignore modes. Others can then read the job's files in a bare directory too.
+                return not os.fstat(fd).st_mode & 0o022
         return super()._is_private(fd)
 
     def _briefly(self, kind: str, call: Callable[[], object]) -> None:

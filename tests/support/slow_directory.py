@@ -35,9 +35,12 @@ _STATVFS = "bsize", "frsize", "blocks", "bfree", "bavail", "files", "ffree", "fa
 
 
 class SlowDirectory:
-    """Mounts a new directory of *user* at *path*, at first without a limit. `on_server` has the same files."""
+    """Mounts a new directory of *user* at *path*, at first without a limit. `on_server` has the same files.
 
-    def __init__(self, path: Path, user: int) -> None:
+    *fixed_mode*: what all files show, whatever chmod asks for, as on SMB without Unix extensions.
+    """
+
+    def __init__(self, path: Path, user: int, fixed_mode: int = 0) -> None:
         self.path, self.on_server = path, path.with_name(f"{path.name}-on-server")
         for directory in (path, self.on_server):
             directory.mkdir()
@@ -45,7 +48,7 @@ class SlowDirectory:
         context = multiprocessing.get_context("spawn")
         self._mib_s, self._read = context.RawValue("d", math.inf), context.RawValue("q", 0)
         self._calls = context.RawValue("q", 0)
-        arguments = self.on_server, path, user, self._mib_s, self._read, self._calls
+        arguments = self.on_server, path, user, self._mib_s, self._read, self._calls, fixed_mode
         self._server = context.Process(target=_serve, args=arguments, daemon=True)
         self._server.start()
         wait_until(path.is_mount, "the mount of the slow directory")
@@ -107,8 +110,9 @@ def _is_killed(pid):
 class _Operations(pyfuse3.Operations):
     supports_dot_lookup = False
 
-    def __init__(self, top, mib_s, read, calls):
+    def __init__(self, top, mib_s, read, calls, fixed_mode):
         super().__init__()
+        self._fixed_mode = fixed_mode
         self._mib_s, self._read, self.calls = mib_s, read, calls
         self._fds = {pyfuse3.ROOT_INODE: os.open(top, os.O_PATH)}
         self._lookups = collections.Counter({pyfuse3.ROOT_INODE: 1})
@@ -123,6 +127,8 @@ class _Operations(pyfuse3.Operations):
         status, entry = os.fstat(self._fds[inode]), pyfuse3.EntryAttributes()
         for field in _STAT:
             setattr(entry, f"st_{field}", getattr(status, f"st_{field}"))
+        if self._fixed_mode:
+            entry.st_mode = stat.S_IFMT(status.st_mode) | self._fixed_mode
         entry.st_ino, entry.st_blksize = inode, MIB
         return entry
 
@@ -258,7 +264,7 @@ class _Operations(pyfuse3.Operations):
         return answer
 
 
-def _serve(top, path, user, mib_s, read, calls):
+def _serve(top, path, user, *options):
     async def serve():
         os.setgid(user)
         os.setuid(user)
@@ -266,5 +272,5 @@ def _serve(top, path, user, mib_s, read, calls):
 
     os.umask(0)
     resource.setrlimit(resource.RLIMIT_NOFILE, 2 * resource.getrlimit(resource.RLIMIT_NOFILE)[1:])
-    pyfuse3.init(_Operations(top, mib_s, read, calls), str(path), {"allow_other", "fsname=slow"})
+    pyfuse3.init(_Operations(top, *options), str(path), {"allow_other", "fsname=slow"})
     trio.run(serve)

@@ -13,8 +13,8 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-def shared(site):
-    directory = SlowDirectory(site.base / "shared", os.getuid())
+def shared(site, request):
+    directory = SlowDirectory(site.base / "shared", os.getuid(), getattr(request, "param", 0))
     site.store = directory.path / "run"
     site.store.mkdir()
     yield directory
@@ -91,3 +91,13 @@ def test_store_without_symlinks_keeps_only_the_closed_overflow(site, shared):
     site.start("true", "--mountpoint", str(site.store), node="b").succeeds()
     (file,) = site.store.glob(".ckptfs-tier/overflow-*/*.data")
     assert (file.parent / "unsaved/kept.pt").read_bytes() == data
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("shared", "fits"), [(0o755, True), (0o775, False)], indirect=["shared"])
+def test_store_with_fixed_modes_has_an_overflow_unless_others_can_write(site, shared, fits):
+    (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
+    task = start(site, 'cp "$SHARED/data" last.pt || rm last.pt')
+    task.succeeds()
+    assert [file.read_bytes() == data for file in site.store.glob("*.pt")] == [True] * fits
+    assert ("other users have access" in task.whole_output) != fits
