@@ -100,10 +100,14 @@ class AccessRecord(msgspec.Struct):
 
 
 class KeptSave(msgspec.Struct):
-    """A complete save: the *key* of its largest file, and its time. An empty key stands for no save."""
+    """A kept save: the *key* of its largest file, and its time. An empty key stands for no save.
+
+    *is_partial*: it is the last save, and lacks files. The keeper accepts such a save if no recovery undoes it.
+    """
 
     key: str = ""
     saved_ns: int = 0
+    is_partial: bool = False
 
 
 class KeptSaves(msgspec.Struct):

@@ -69,6 +69,10 @@ class Contents:
         self._read_files({path: files[path] for path in twins if twins[path] in self._suspect})
         return {path: self._verdicts.setdefault(path, FileVerdict()) for path in files}
 
+    def is_damaged(self, path: str) -> bool:
+        verdict = self._verdicts.get(path)
+        return isinstance(verdict, FileVerdict) and bool(verdict.problem)
+
     def _read_files(self, files: Mapping[str, FileReport]) -> None:
         if not files:
             return

@@ -508,10 +508,8 @@ class Directory:
         }
 
     def is_damaged(self, path: str) -> bool:
-        """Returns whether the contents of a closed file in the directory show that it is not complete."""
-        files = {path: self._entries[path]} if path in self._entries else {}
-        verdict = self._contents.examine(self._to_read(files)).get(path)
-        return isinstance(verdict, FileVerdict) and bool(verdict.problem)
+        """Returns whether a file has been examined, and its contents show that it is not complete."""
+        return self._contents.is_damaged(path)
 
     def _problem_of_file(self, path: str, verdict: FileVerdict | CannotRead) -> str:
         if isinstance(verdict, CannotRead):

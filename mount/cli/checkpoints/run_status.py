@@ -122,18 +122,23 @@ def file_status(run: RunDir, relative: str) -> RunStatus:
     return status
 
 
-def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
-    """Examines the files below the directory of a run. Raises CkptfsError."""
+def run_status(run: RunDir, relative: str, *, has_store: bool, searches: bool = True) -> RunStatus:
+    """Examines the files below the directory of a run. Raises CkptfsError.
+
+    *searches*: whether to look into the subdirectories that are no checkpoints.
+    """
     try:
         top = numbered = Directory(run, relative)
     except NoSuchFile:
         return RunStatus(exists=False, is_job=run.is_of_job())
-    if next(top.newest_first(), None) is None and (below := top.newest_below(relative)):
+    may_be_below = searches and next(top.newest_first(), None) is None
+    if may_be_below and (below := top.newest_below(relative)):
         numbered = Directory(run, posixpath.dirname(below) or ".")
     request = CheckpointsRequest(os.fsencode(relative), timeout_s=0, with_tiers=True)
     facts = ask_worker(run, request)
     saves = list(_numbered_saves(numbered, top.relative, facts))
-    files = dict(top.survey(DIRECTORIES_WITH_STORE if has_store else DIRECTORIES, ENTRIES, ()))
+    directories = DIRECTORIES_WITH_STORE if has_store else DIRECTORIES
+    files = dict(top.survey(directories if searches else 1, ENTRIES, ()))
     others = {
         path: entry
         for path, entry in files.items()
@@ -150,12 +155,7 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     status = RunStatus(has_store=has_store, is_job=run.is_of_job())
     for save in saves:
         _add_listed_save(status, save)
-    # The keeper accepts an empty first save, and what may be raw tensors, but nothing resumes from them.
-    broken_ns = {path: one.mtime_ns for path, one in others.items() if not one.size_bytes}
-    if fixed and (damaged := fixed.damaged):
-        # once it is durable, the store has no complete save under these names
-        broken_ns |= dict.fromkeys(fixed.files, 0 if damaged.durable else damaged.mtime_ns)
-    broken_ns = {key_of(_in(top, path)): at_ns for path, at_ns in broken_ns.items()}
+    broken_ns = {key_of(_in(top, path)): at_ns for path, at_ns in _broken_since(saves, others)}
     _add_kept_saves(status, run, facts.kept, numbered.relative, fixed_home, broken_ns)
     _add_distances(status)
     _add_other_files(status, run, top, files)
@@ -169,6 +169,23 @@ def run_status(run: RunDir, relative: str, *, has_store: bool) -> RunStatus:
     if facts.is_keeper_silent:
         status.is_known, status.is_keeper_silent = False, True
     return status
+
+
+def _broken_since(saves: list[_Listed], others: Files) -> Iterator[tuple[str, int]]:
+    """Yields files, and since when their save is broken.
+
+    The keeper accepts an empty first save, and what may be raw tensors, but nothing resumes from them.
+    """
+
+    def since_ns(damaged: FileReport) -> int:
+        # once it is durable, the store has no complete save under these names
+        return 0 if damaged.durable else damaged.mtime_ns
+
+    for files in (others, *(save.files for save in saves)):
+        yield from ((path, since_ns(one)) for path, one in files.items() if not one.size_bytes)
+    for save in saves:
+        if save.damaged:
+            yield from ((path, since_ns(save.damaged)) for path in save.files)
 
 
 def _goes_on(path: str, entry: FileReport) -> bool:
@@ -191,7 +208,9 @@ def _numbered_saves(directory: Directory, top: str, facts: CheckpointsAnswer) ->
         if all(entry.kind == "file" for entry in candidate.members.values()):
             save.more_files = len(candidate.members) - 1
         problem = checkpoint.problem or _objection(facts, top, files)
-        yield _Listed(save, files, problem)
+        paths = {posixpath.normpath(f"{top}/{name}"): files[name] for name in files if problem}
+        damaged = (paths[path] for path in paths if directory.is_damaged(path))
+        yield _Listed(save, files, problem, next(damaged, None))
         has_replicas = safety.replicas is None or all(map(survives_node, files.values()))
         if not problem and (safety.store == "durable" if safety.store else has_replicas):
             return
@@ -307,8 +326,10 @@ def _add_kept_saves(
         return RunSave(group.label, group.entry, at_ns, group.numbers)
 
     for series in kept:
-        stored = save_of(series.stored.key, series.stored.saved_ns)
-        replicated = save_of(series.replicated.key, series.replicated.saved_ns)
+        stored, replicated = (
+            None if save.is_partial else save_of(save.key, save.saved_ns)
+            for save in (series.stored, series.replicated)
+        )
         if any(_directory_of(key) != _directory_of(series.key) for key in series.paths):
             # the series may be whole by itself, and keep its part of half a save
             half = save_of(series.key, 0)

@@ -155,7 +155,8 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
     def describe(kept: WholeSave | None, is_wanted: Callable[[SavedFile], bool]) -> KeptSave:
         if kept is None or not kept.files or any(map(is_wanted, _late_files(saves, kept))):
             return KeptSave()
-        return KeptSave(kept.largest().key, kept.saved_ns)
+        is_partial = bool(unwritten) and kept.saved_ns == last.saved_ns
+        return KeptSave(kept.largest().key, kept.saved_ns, is_partial)
 
     record, last = series.record, saves[-1]
     unwritten = (await _unwritten(node, series, last))[:MAX_LISTED]

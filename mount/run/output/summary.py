@@ -97,11 +97,9 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
         with contextlib.suppress(CkptfsError, OSError):
             # a search would import data sets, and the runs of other jobs
             is_large = settings.store_directory and is_large_directory(DirectoryStore(store))
-            newest, more_files = (
-                (_last_kept(run, MANIFEST_S * is_uploaded), 0)
-                if is_large
-                else _newest_stored(run, began_ns)
-            )
+            if not (home := _last_home(run, MANIFEST_S * is_uploaded) if is_large else "."):
+                return
+            newest, more_files = _newest_stored(run, home, began_ns, searches=not is_large)
             paths = [f"{store}/{path}" for path in newest]
             if settings.store_directory and not all(map(os.path.lexists, paths)):
                 return  # the user has just moved or deleted it
@@ -120,29 +118,31 @@ def stored_line(run: RunDir, settings: Settings, began_ns: int, *, is_uploaded: 
     return f"newest durable checkpoint: {answers[-1]}"
 
 
-def _last_kept(run: RunDir, wait_s: float) -> list[str]:
-    """Returns the last stored save of the series that this job has changed. Waits *wait_s* for its manifest."""
+def _last_home(run: RunDir, wait_s: float) -> str:
+    """Returns the directory of the series that this job has stored last, or "". Waits *wait_s* for its manifest."""
     end_s = time.monotonic() + wait_s
     while True:
         kept = ask_worker(run, CheckpointsRequest(b"", timeout_s=0, with_tiers=True)).kept
         if time.monotonic() >= end_s or not any(saves.uploading_ns for saves in kept):
             break
         time.sleep(POLL_S)
-    _, key = max(((one.stored.saved_ns, one.stored.key) for one in kept), default=(0, ""))
+    _, key = max(((one.stored.saved_ns, one.key) for one in kept), default=(0, ""))
     if not key:
-        return []
+        return ""
     group = recognise(key)
-    return [path_of(key if group is None else group.entry)]
+    return path_of(os.path.dirname(key) if group is None else group.directory) or "."
 
 
-def _newest_stored(run: RunDir, began_ns: int) -> tuple[list[str], int]:
-    """Returns the stored save that `ckptfs status` names, and a file of the job's last if that is another one.
+def _newest_stored(
+    run: RunDir, home: str, began_ns: int, *, searches: bool
+) -> tuple[list[str], int]:
+    """Returns the stored save that `ckptfs status HOME` names, and a file of the job's last if that is another one.
 
     Also returns `more_files` of that save: optimizer.pt alone is no checkpoint.
     """
     from mount.cli.checkpoints.run_status import run_status  # slow to import
 
-    if (save := run_status(run, ".", has_store=True).in_store) is None:
+    if (save := run_status(run, home, has_store=True, searches=searches).in_store) is None:
         return [], 0
     # under fixed names, the path is that of the directory
     name = "" if save.numbers else os.path.basename(save.name)

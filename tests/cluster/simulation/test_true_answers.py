@@ -10,6 +10,8 @@ from mount.cli.checkpoints import run_status
 from mount.cli.checkpoints.ls import _kept_in
 from mount.cli.checkpoints.run_text import facts, headline
 from mount.node.cluster.roll_call import ANSWER_VALID_S
+from tests.cluster.simulation.stories import Story, saves
+from tests.cluster.simulation.test_evidence import ALONE, PAIR
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.commands import rows_of, status_of
 from tests.support.virtual.network import ETCD, PEERS, STORE
@@ -281,3 +283,18 @@ def test_the_early_ranks_of_a_first_save_do_not_stand_for_it(folder):
         assert (status.in_store, status.survives_node) == (None, None)
 
     run(story, has_store=True, cluster="")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("end", "is_kept"), [("2s", True), ("!0 700s", False), ("30s !1 700s", False)]
+)
+def test_an_earlier_save_is_promised_only_while_it_is_kept(end, is_kept):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(PAIR, pause_s=100)} | model.pt {end}")
+        stored = [one.data for one in cluster.store._objects.values()]
+        assert (job.wanted["run/model.pt"] in stored) == is_kept
+        assert ("an earlier save is kept" in headline(await status_of(node, "run"))[0]) == is_kept
+
+    run(story, **ALONE)

@@ -1,5 +1,6 @@
 """Jobs in a directory with many files, of which they use few."""
 
+import pickle
 import signal
 import time
 
@@ -61,3 +62,18 @@ def test_job_finds_changes_behind_the_cache_of_its_kernel(site, nodes):
     site.flag("changed")
     for task in tasks:
         task.succeeds()
+
+
+@long
+@pytest.mark.parametrize("names", ["last.ckpt", "new/model.pt new/optim.pt", "new/step_1/a.pt"])
+@pytest.mark.parametrize(
+    "cut", ["", "truncate -s 1200000", "truncate -s 0", "ckptfs wait $name; truncate -s 0"]
+)
+def test_only_a_whole_save_is_called_the_checkpoint(site, names, cut):
+    bare(site.store, FILL)
+    (site.base / "whole").write_bytes(pickle.dumps(bytes(2_000_000)))
+    save = f'for name in {names}; do mkdir -p $(dirname $name); cp "$SHARED/whole" $name; done'
+    task = site.start(f'cd "$CKPTFS_DIR"; {save}' + (cut and f"; {cut} $name"))
+    task.succeeds()
+    answer = "unknown" if cut else f"{site.store}/{names.split('/')[0]}"
+    assert f"newest durable checkpoint: {answer}" in task.whole_output

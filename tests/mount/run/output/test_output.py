@@ -73,7 +73,7 @@ def test_truncated_save_is_not_called_the_checkpoint(site, tmp_path, names, lack
     """A recovery leaves a pickle without frames alone, because raw tensors can begin like one."""
     (tmp_path / "whole").write_bytes(pickle.dumps(bytes(2_000_000)))
     save = f"""for name in {names}; do mkdir -p $(dirname $name); cp {tmp_path}/whole $name; done
-    truncate -s -{lacking} $name; ckptfs wait ."""
+    [ {lacking} = 0 ] || truncate -s -{lacking} $name; ckptfs wait ."""
     for script in save, "ckptfs rollback * --dry-run || true":
         task = site.start(f'cd "$CKPTFS_DIR"; {script}')
         task.succeeds()
