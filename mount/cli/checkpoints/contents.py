@@ -69,9 +69,9 @@ class Contents:
         self._read_files({path: files[path] for path in twins if twins[path] in self._suspect})
         return {path: self._verdicts.setdefault(path, FileVerdict()) for path in files}
 
-    def is_damaged(self, path: str) -> bool:
+    def damage_of(self, path: str) -> str:
         verdict = self._verdicts.get(path)
-        return isinstance(verdict, FileVerdict) and bool(verdict.problem)
+        return verdict.problem if isinstance(verdict, FileVerdict) else ""
 
     def _read_files(self, files: Mapping[str, FileReport]) -> None:
         if not files:

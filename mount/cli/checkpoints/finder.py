@@ -507,9 +507,9 @@ class Directory:
             for path, entry in files.items()
         }
 
-    def is_damaged(self, path: str) -> bool:
-        """Returns whether a file has been examined, and its contents show that it is not complete."""
-        return self._contents.is_damaged(path)
+    def damage_of(self, path: str) -> str:
+        """Returns why the contents of an examined file are not complete, or ""."""
+        return self._contents.damage_of(path)
 
     def _problem_of_file(self, path: str, verdict: FileVerdict | CannotRead) -> str:
         if isinstance(verdict, CannotRead):

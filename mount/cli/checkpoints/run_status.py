@@ -33,6 +33,8 @@ EXAMINED = 10  # checkpoints at most; the keeper knows an older one that is safe
 # listed at most; with an object store a listing is slower, and the queue of uploads knows the rest
 DIRECTORIES, DIRECTORIES_WITH_STORE, ENTRIES = 200, 32, 4000
 SAME_SAVE_NS = 60 * 10**9  # older weights under fixed names are no part of the newest save
+# A job may write its own format into step_5.pt. The keeper then judges by its other saves.
+_OWN_FORMAT = "it does not start like a file of torch.save"
 
 
 class RunSave(msgspec.Struct):
@@ -209,7 +211,9 @@ def _numbered_saves(directory: Directory, top: str, facts: CheckpointsAnswer) ->
             save.more_files = len(candidate.members) - 1
         problem = checkpoint.problem or _objection(facts, top, files)
         paths = {posixpath.normpath(f"{top}/{name}"): files[name] for name in files if problem}
-        damaged = (paths[path] for path in paths if directory.is_damaged(path))
+        damaged = (
+            paths[path] for path in paths if directory.damage_of(path) not in ("", _OWN_FORMAT)
+        )
         yield _Listed(save, files, problem, next(damaged, None))
         has_replicas = safety.replicas is None or all(map(survives_node, files.values()))
         if not problem and (safety.store == "durable" if safety.store else has_replicas):
@@ -246,7 +250,7 @@ def _fixed_save(
     # an older file may be the first of a slow save
     recent += [path for path in files if not (files[path].durable or is_best(path))]
     save.more_files = len(set(recent)) - 1
-    damaged = files[name] if home.is_damaged(_in(top, name)) else None
+    damaged = files[name] if home.damage_of(_in(top, name)) else None
     return _Listed(save, {path: files[path] for path in recent}, problem, damaged)
 
 
@@ -326,8 +330,9 @@ def _add_kept_saves(
         return RunSave(group.label, group.entry, at_ns, group.numbers)
 
     for series in kept:
+        # A job of 0.6.0 imports this module after an upgrade, and its KeptSave lacks that field.
         stored, replicated = (
-            None if save.is_partial else save_of(save.key, save.saved_ns)
+            None if getattr(save, "is_partial", False) else save_of(save.key, save.saved_ns)
             for save in (series.stored, series.replicated)
         )
         if any(_directory_of(key) != _directory_of(series.key) for key in series.paths):
