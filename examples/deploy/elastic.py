@@ -20,10 +20,14 @@ import torch.distributed.checkpoint as dcp
 KEEP = 2
 
 
+def step_of(checkpoint: Path) -> int:
+    return int(re.findall(r"\d+", checkpoint.name)[-1])
+
+
 def find_newest(run: Path) -> Path | None:
     """Returns the newest complete checkpoint."""
     found = [path for path in run.glob("step_*") if (path / ".metadata").exists()]
-    return max(found, key=lambda path: int(re.findall(r"\d+", path.name)[-1]), default=None)
+    return max(found, key=step_of, default=None)
 
 
 def main() -> None:
@@ -64,8 +68,8 @@ def main() -> None:
             dcp.save(state, checkpoint_id=options.run / f"step_{step}")
             if rank == 0:
                 print(f"saved step_{step}", flush=True)
-                old = sorted(options.run.glob("step_*"), key=lambda path: path.stat().st_mtime)
-                for path in old[:-KEEP]:
+                old = [path for path in options.run.glob("step_*") if step_of(path) <= step]
+                for path in sorted(old, key=step_of)[:-KEEP]:
                     shutil.rmtree(path)
         died = options.run / "died"
         if step == options.die_at and rank == 0 and not died.exists():
