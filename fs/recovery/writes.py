@@ -148,7 +148,7 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
         """Returns a clause such as "process 4711 (python) was killed by SIGKILL"."""
         process, number = f"process {self.pid} ({self.name})", self.status & 0x7F
         if self.status == NODE_LOST:
-            return f"{process} was lost with its node"
+            return f"{process} lost its node or its mount"
         if self.is_status_unknown:
             return f"{process} ended with an unknown status"
         if number:

@@ -140,7 +140,12 @@ def _left(store: PlainStore, path: str, watch: JobWatch) -> list[UnsavedReport]:
             raise JobLost(f"{path}: {job.describe()}; wait inside the job")
         return _unconfirmed(key, job.describe())
     if state == "ended" and not store.intents:
-        os.stat(path)
+        try:
+            os.stat(path)
+        except FileNotFoundError as error:
+            raise CkptfsError(
+                f"{path}: {error.strerror}, and no job is running there; wait again once one has started"
+            ) from None
         if problem := _problem_of(store, relative):
             if _problem_of(store, relative, only_proof=True):
                 raise CkptfsError(f"{path}: not complete, and its job has ended: {problem}")

@@ -102,7 +102,7 @@ def keeper_warnings(node: Node, run: str) -> list[str]:
             when = time.strftime("%H:%M:%S", time.localtime(report.at_ns / 1e9))
             saved = time.strftime("%H:%M:%S", time.localtime(report.saved_ns / 1e9))
             aside = f"; moved to {report.folder}: {', '.join(report.paths)}" if report.paths else ""
-            resumes = f"the job resumes from {report.path}, saved at {saved}"
+            resumes = f"until its next save, the job resumes from {report.path}, saved at {saved}"
             outcome = resumes if report.path else "no earlier save is known"
             found.append(f"a save was undone at {when} after {report.cause}: {outcome}{aside}")
     earlier = reports[:-MAX_WARNINGS]

@@ -60,7 +60,7 @@ class NodeHealth:
         silent_s = membership.silent_s()
         lines = [
             f"node {name} has been silent for {silent_s[name]:.0f} s, so transfers wait: if it is dead, "
-            "wait for the scheduler to notice, or send the job SIGTERM (to keep a Slurm allocation, only its step)"
+            "wait for the scheduler to notice, or cancel the job if it has no spare node"
             for name in sorted(silent_s)
         ]
         if not lines and not membership.expires:

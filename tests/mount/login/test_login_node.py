@@ -195,7 +195,7 @@ def test_wait_fails_for_a_torn_save_of_an_ended_job(job, ckptfs):
     os.truncate(job.root / "step_3/model.pt", 500)
     ckptfs("wait", job.root / "step_2")
     assert "not complete" in ckptfs("wait", job.root / "step_3", status=1)
-    assert "No such file" in ckptfs("wait", job.root / "step_4", status=1)
+    assert "No such file or directory, and no job" in ckptfs("wait", job.root / "step_4", status=1)
 
 
 def test_mixture_of_fixed_names_is_no_save(job, ckptfs):
