@@ -126,7 +126,9 @@ def _last_home(run: RunDir, wait_s: float) -> str:
         if time.monotonic() >= end_s or not any(saves.uploading_ns for saves in kept):
             break
         time.sleep(POLL_S)
-    _, key = max(((one.stored.saved_ns, one.key) for one in kept), default=(0, ""))
+    _, key = max(
+        ((one.stored.saved_ns, one.stored.key or one.key) for one in kept), default=(0, "")
+    )
     if not key:
         return ""
     group = recognise(key)
