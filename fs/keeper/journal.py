@@ -22,7 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import recognise
+from fs.checkpoints.names import is_staged, recognise
 from fs.checkpoints.records import Ending, may_hold_weights, replace
 from fs.metadata.database import Index
 from fs.recovery.bursts import saves_of
@@ -98,12 +98,7 @@ class Journal:
                 ended_ns = self._with_writes(process).active_ns
                 self._update(process, ended_ns=ended_ns, status=NODE_LOST)
                 # A process that lives can write its next file, but cannot close an old one.
-                # Its last one may hold weights under any name, because the size is recorded later.
-                last = max(process.writes, default=0)
-                has_open = any(
-                    one.is_open and (one.is_data or serial == last)
-                    for serial, one in process.writes.items()
-                )
+                has_open = _has_open_weights(process.writes)
                 if was_killed and (has_open or not is_running(process.writer)):
                     interrupted.add(number)
         for number, process in self._processes.items():
@@ -444,3 +439,12 @@ def _worth_keeping(writes: list[Write]) -> list[Write]:
         if is_recent or write.is_open:
             ages[write] = 0 if write.is_open else kinds[write.kind, write.role]
     return sorted(ages, key=ages.__getitem__)[:MAX_WRITES]
+
+
+def _has_open_weights(writes: dict[int, Write]) -> bool:
+    """The size of an open file is not recorded yet, so its earlier versions tell, or a temporary name."""
+    roles, last = {one.role for one in writes.values() if one.is_data}, max(writes, default=0)
+    return any(
+        one.is_open and (one.role in roles or (serial == last and is_staged(one.key)))
+        for serial, one in writes.items()
+    )

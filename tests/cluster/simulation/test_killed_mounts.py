@@ -32,6 +32,8 @@ STORIES = {
         True,
     ),
     "a job with an old scratch file": (f"scratch.tmp... {saves(PAIR)} model.pt 1s |", True),
+    "a log inside a save": (f"{saves(PAIR)} model.pt train.log... 1s |", True),
+    "a lock inside a save": (f"{saves(PAIR)} model.pt optim.pt.lock... 1s |", True),
     "a report after a whole save": (f"{saves(PAIR)} {PAIR} report.txt... 1s |", True),
     "a torn rank": (f"{saves(RANKS)} | {RANKS}... 2s", False),
     "numbered": (f"{saves(STEP)} | step_4/a.pt 1s", False),
