@@ -388,19 +388,22 @@ def test_next_job_on_the_node_uploads_from_the_overflow(site):
 
 @pytest.mark.long
 @pytest.mark.parametrize("later_work", ["by hand", "job on another node", "idle job"])
-def test_outdated_start_keeps_its_unsaved_overflow(site, request, later_work):
+def test_outdated_start_keeps_its_unsaved_overflow(site, later_work):
     (site.base / "data").write_bytes(data := os.urandom(24 * MIB))
-    # there is room for three copies, so the second upload fails
-    subprocess.run(["mount", "-t", "tmpfs", "-osize=88m,mode=755", "none", site.store], check=True)
-    request.addfinalizer(lambda: subprocess.run(["umount", "--lazy", site.store], check=True))
     options = "--mountpoint", str(site.store), "--size", "16MiB"
     script = """cd "$CKPTFS_DIR"; exec 3> stored.pt 4< stored.pt; cat "$SHARED/data" >&3; exec 3>&-
-        ckptfs wait stored.pt; cat "$SHARED/data" > kept.pt; sync .; echo closed; await never"""
+        ckptfs wait stored.pt; echo uploaded; await refuses
+        cat "$SHARED/data" > kept.pt; sync .; echo closed; await never"""
     task = site.start(script, *options)
-    task.until_printed("closed")
-    task.kill_all()
-    assert len(overflow_files(site)) == 2
-    subprocess.run(["mount", "-oremount,size=200m", site.store], check=True)
+    task.until_printed("uploaded")
+    subprocess.run(["chattr", "+i", site.store], check=True)  # so the second upload fails
+    try:
+        site.flag("refuses")
+        task.until_printed("closed")
+        task.kill_all()
+    finally:
+        subprocess.run(["chattr", "-i", site.store], check=True)
+    assert len(overflow_files(site)) == 2 and not (site.store / "kept.pt").exists()
     if later_work == "idle job":
         site.start("true", *options, node="b").succeeds()
     if later_work != "job on another node":
@@ -417,6 +420,27 @@ def test_outdated_start_keeps_its_unsaved_overflow(site, request, later_work):
     assert not list(site.store.glob(".ckptfs-tier/overflow-*"))
     assert (site.store / "kept.pt").read_text() == "later\n"
     assert (site.store / "stored.pt").read_bytes() == data
+
+
+@pytest.mark.long
+def test_user_overwrites_a_file_that_a_killed_job_has_lent_to_the_store(site, request):
+    (site.base / "data").write_bytes(os.urandom(24 * MIB))
+    subprocess.run(["mount", "-t", "tmpfs", "-osize=40m,mode=755", "none", site.store], check=True)
+    request.addfinalizer(lambda: subprocess.run(["umount", "--lazy", site.store], check=True))
+    options = "--mountpoint", str(site.store), "--size", "16MiB"
+    script = """cd "$CKPTFS_DIR"; exec 3> lent.pt 4< lent.pt; cat "$SHARED/data" >&3; exec 3>&-
+        ckptfs wait lent.pt; echo uploaded; await never"""
+    task = site.start(script, *options)
+    task.until_printed("uploaded")
+    task.kill_all()
+    assert (site.store / "lent.pt").samefile(*overflow_files(site))
+    site.start("true", *options, node="b").succeeds()
+    (site.store / "lent.pt").write_text("later\n")
+    output = site.start('grep -x later "$CKPTFS_DIR/lent.pt"', *options).succeeds()
+    assert (site.store / "lent.pt").read_text() == "later\n"
+    reason = "its link in the overflow has changed too, and looks like an unsaved version"
+    request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    assert "may not be uploaded" not in output
 
 
 @pytest.mark.long
