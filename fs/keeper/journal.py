@@ -442,7 +442,7 @@ def _worth_keeping(writes: list[Write]) -> list[Write]:
 
 
 def _has_open_weights(writes: dict[int, Write]) -> bool:
-    """The size of an open file is not recorded yet, so its earlier versions tell, or a temporary name."""
+    """Returns whether an open file may hold weights, judging by its name or its earlier versions."""
     roles, last = {one.role for one in writes.values() if one.is_data}, max(writes, default=0)
     return any(
         one.is_open and (one.role in roles or (serial == last and is_staged(one.key)))
