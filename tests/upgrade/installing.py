@@ -14,7 +14,7 @@ from mount import VERSION
 from tests.support.harness import REPO_ROOT, session_base
 
 PACKAGES = ("fs", "mount", "replicator")
-RELEASE_0_5, PREVIOUS = "45acb91", "f8ffdca"
+RELEASE_0_5, PREVIOUS = "45acb91", "9290999"
 # None: this checkout
 VERSIONS = {
     "ffa58dc": "0.1.0",
@@ -22,7 +22,8 @@ VERSIONS = {
     "b944206": "0.3.0",
     "7d7467c": "0.4.0",
     RELEASE_0_5: "0.5.0",
-    PREVIOUS: "0.6.0",
+    "f8ffdca": "0.6.0",
+    PREVIOUS: "0.7.0",
     None: VERSION,
 }
 NO_HISTORY = "needs the git history"  # the only reason to skip a test in CI
