@@ -30,6 +30,7 @@ from fs.storage.base import (
     lacks_space,
 )
 from fs.storage.pace import Pace
+from fs.storage.s3.credentials import KeysPending
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
@@ -94,11 +95,16 @@ class RetryDeadline:
 def until_answered(
     request: Callable[[], T], patience_s: float, on_progress: Callable[[], None]
 ) -> T:
-    """Sends a request of a mount's start: once, or with infinite patience until it is answered. Blocks."""
+    """Sends a request of a mount's start: once, or with infinite patience until it is answered. Blocks.
+
+    It always waits the few seconds that show whether the machine has credentials.
+    """
     logged_s = -math.inf
     while True:
         try:
             return request()
+        except KeysPending:
+            pass
         except StoreError as error:
             if patience_s < math.inf or not is_silence(error):
                 raise

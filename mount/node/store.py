@@ -21,6 +21,7 @@ from fs.storage.base import (
 from fs.storage.local_ids import is_real_root, local_gid
 from fs.storage.owner import require_known_format
 from fs.storage.ownership import OwnedStore, Ownership
+from fs.storage.retry import until_answered
 from fs.threads import run_in_thread
 from fs.types import Attr
 from mount.node.resources import Resources, StoreClaim
@@ -42,10 +43,10 @@ def check_for_uploads(resources: Resources, store: ObjectStore) -> bool:
     return True
 
 
-def check_for_reading(store: ObjectStore) -> None:
+def check_for_reading(resources: Resources, store: ObjectStore) -> None:
     """Raises CkptfsError if the store refuses requests, or has an unknown format."""
     try:
-        store.check()
+        until_answered(store.check, 0, resources.on_progress)
         require_known_format(store, read_owner(store))
     except StoreRefused:
         raise

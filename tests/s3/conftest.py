@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fs.storage.options import S3Options
-from fs.storage.s3 import boto3_client
+from fs.storage.s3 import credentials
 from fs.storage.s3.store import S3Store
 from tests.s3.bucket import PREFIX, Bucket
 from tests.s3.cases import SHORT_S
@@ -32,7 +32,8 @@ def environment(monkeypatch: pytest.MonkeyPatch, rgw: Rgw) -> None:
         monkeypatch.delenv(name)
     for name, value in rgw.credentials_env().items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
+    monkeypatch.setattr(credentials, "RENEW_EVERY_S", 0.0)
+    monkeypatch.setattr(credentials, "PATIENCE_S", NEVER_S)
 
 
 @pytest.fixture

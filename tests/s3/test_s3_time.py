@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 from fs.storage.base import StoreError
 from fs.storage.retry import StoreCaller
+from fs.storage.s3.credentials import KeysPending
 from fs.storage.s3.store import S3Store
 from tests.s3.bucket import DATA, META, MIB, PART, Bucket
 from tests.s3.cases import (
@@ -108,7 +109,7 @@ def test_credentials_expire_during_multipart_upload(
         for number in numbers:
             with pytest.raises(StoreError, match=r"ExpiredToken.*loading new ones") as caught:
                 put_part(number)
-            assert type(caught.value) is StoreError
+            assert type(caught.value) is KeysPending
         credentials_file(new)
         with pytest.raises(StoreError, match="ExpiredToken"):
             put_part(2)  # refused once more; then the new credentials are loaded

@@ -1,10 +1,10 @@
-"""Single S3 requests; the only module that uses botocore, the core of boto3. The rest of boto3 is slow to import.
+"""Single S3 requests; they use botocore, the core of boto3. The rest of boto3 is slow to import.
 
 Invariants:
 - boto3 does not retry. The caller retries, because it knows the deadline.
 - Error answers are classified in fs.storage.s3.error_codes. Network errors are temporary. All other errors are wrong
   settings.
-- If credentials have expired or are wrong, a new boto3 client loads them again. New credentials work without a restart.
+- The keys come from fs.storage.s3.credentials, which learns of each refusal. New keys work without a restart.
 - If this machine's clock is wrong, requests are signed with the time of the service after the first refusal.
   botocore does not do that.
 - If the service asks for a checksum (Object Lock), uploads have a Content-MD5 from then on.
@@ -21,7 +21,6 @@ import functools
 import logging
 import os
 import re
-import threading
 import time
 from email.utils import parsedate_to_datetime
 from html import escape
@@ -29,6 +28,7 @@ from http.client import HTTPException
 from typing import Any
 
 import botocore.auth
+import botocore.credentials
 import botocore.exceptions as boto_errors
 import botocore.loaders
 import botocore.session
@@ -48,7 +48,10 @@ from fs.storage.base import (
 from fs.storage.cancellation import next_step
 from fs.storage.s3.authorities import with_machine_authorities
 from fs.storage.s3.body_checks import MIN_UNSIGNED_BYTES, BodyCheck, after_refusal, crc32_of, md5_of
+from fs.storage.s3.credential_chain import CredentialChain
+from fs.storage.s3.credentials import Credentials, Keys
 from fs.storage.s3.error_codes import (
+    EXPIRED,
     SKEWED,
     S3Error,
     explain,
@@ -113,29 +116,17 @@ AT_ONCE_BYTES = (
 _UNSIGNED = "CkptfsUnsigned"  # a parameter, and then a part of the context of its request
 _XML = "CkptfsXml"  # the same; it replaces the body
 CLEANED = "CkptfsCleaned"  # set in answers that contained invalid XML characters
-# Loading credentials may run a program or query the instance metadata: do not do it for every failed call.
-RENEW_EVERY_S = 2.0
 
 _TEMPORARY = (
     boto_errors.HTTPClientError,
     boto_errors.ConnectionError,
     boto_errors.IncompleteReadError,
-    boto_errors.CredentialRetrievalError,
-    boto_errors.MetadataRetrievalError,
-    boto_errors.TokenRetrievalError,
     ResponseParserError,
     HTTPException,
     HTTPError,  # from botocore if the error answer to a GET is incomplete
     OSError,
-    RuntimeError,  # from botocore if renewed credentials have expired as well
 )
 _DAMAGED = (boto_errors.ChecksumError, boto_errors.FlexibleChecksumError)
-_NO_CREDENTIALS = (
-    boto_errors.NoCredentialsError,
-    boto_errors.PartialCredentialsError,
-    boto_errors.SSOError,
-    boto_errors.LoginError,
-)
 # from botocore for unexpected answers
 _INVALID_ANSWER = (KeyError, TypeError, AttributeError, IndexError)
 
@@ -159,6 +150,20 @@ class _ServerTimeAuth(botocore.auth.S3SigV4Auth):  # type: ignore[misc]
 botocore.auth.AUTH_TYPE_MAPS["ckptfs-s3v4"] = _ServerTimeAuth
 
 
+class _HeldKeys(botocore.credentials.Credentials):  # type: ignore[misc]
+    """Gives botocore's signer the present keys. It is also the provider of itself."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        super().__init__("", "", method="ckptfs")
+        self._credentials = credentials
+
+    def load_credentials(self) -> _HeldKeys:
+        return self
+
+    def get_frozen_credentials(self) -> object:
+        return self._credentials.keys and self._credentials.keys.secrets
+
+
 _LISTINGS = ("list_multipart_uploads", "list_objects_v2", "list_object_versions")
 
 
@@ -173,12 +178,12 @@ class S3Client:
         self.prefix = prefix
         self.url = f"s3://{bucket}/{prefix}"
         self._options = options
-        self._lock = threading.Lock()
-        self._created_s = 0.0
         self._skew_s = 0.0
         self._sends_md5 = False
         self._may_be_minio = True
         self._checks: dict[str, BodyCheck] = {}  # by operation, if it is not the first form
+        chain = CredentialChain(functools.partial(_session, options))
+        self._credentials = Credentials(chain.load)
         self._client = self._make()
 
     def at(self, prefix: str) -> S3Client:
@@ -201,7 +206,7 @@ class S3Client:
         *expects_missing*: any 404 means that the object is missing; the next request will notice a missing bucket.
         *check*: the form of the body, instead of the one that has worked so far.
         """
-        client, body = self._client, parameters.get("Body")
+        body, keys = parameters.get("Body"), self._keys_for(operation, key)
         parameters["Prefix" if operation in _LISTINGS else "Key"] = self.prefix + key
         is_fallback, check = check is not None, check or self._check_of(operation, body)
         try:
@@ -212,10 +217,10 @@ class S3Client:
                 form["ChecksumCRC32"] = crc32_of(body)
             if isinstance(body, BodyReader):
                 body.seek(0)
-            result = getattr(client, operation)(Bucket=self.bucket, **parameters, **form)
+            result = getattr(self._client, operation)(Bucket=self.bucket, **parameters, **form)
         except StoreError as error:  # raised by the body while botocore read it for the signature
             raise type(error)(f"{self._describe(operation, key)}: {error}") from error
-        except Exception as error:  # providers of credentials raise errors of any type
+        except Exception as error:  # botocore raises errors of any type for unexpected answers
             if isinstance(error, boto_errors.ClientError):
                 answer = _s3_error(error)
                 if expects_missing and answer.status == 404:
@@ -227,15 +232,22 @@ class S3Client:
                     return self.call(operation, key, **parameters)
                 if following := after_refusal(check, answer):
                     return self.call(operation, key, check=following, **parameters)
-            failed = self._convert_error(operation, key, error, client)
+            failed = self._convert_error(operation, key, error, keys)
             if isinstance(failed, ObjectMissing) and "UploadId" in parameters:
                 raise UploadMissing(str(failed)) from error  # Ceph answers NoSuchKey
             raise failed from error
+        self._credentials.note_success()
         headers = result.get("ResponseMetadata", {}).get("HTTPHeaders", {})
         self._may_be_minio = headers.get("server", "").startswith("MinIO")  # Ceph 16 gives no name
         if is_fallback or (check is BodyCheck.CRC32 and "ChecksumCRC32" not in result):
             self._remember(operation, check if is_fallback else BodyCheck.TLS)
         return result
+
+    def _keys_for(self, operation: str, key: str) -> Keys:
+        try:
+            return self._credentials.for_request()
+        except StoreError as error:
+            raise type(error)(f"{self._describe(operation, key)}: {error}") from None
 
     def _check_of(self, operation: str, body: BodyReader | bytes | None) -> BodyCheck:
         options = self._options
@@ -275,10 +287,11 @@ class S3Client:
     def _head_again(self, key: str) -> Any:
         """Sends a GET after a failed HEAD: only its answer says whether the bucket or the key is missing."""
         client, location = self._client, {"Bucket": self.bucket, "Key": self.prefix + key}
+        keys = self._keys_for("head_object", key)
         try:
             client.get_object(**location, Range="bytes=0-0")["Body"].close()
         except Exception as error:
-            failed = self._convert_error("head_object", key, error, client)
+            failed = self._convert_error("head_object", key, error, keys)
             if not isinstance(failed, TransferDamaged):
                 raise failed from error
         # the object exists: it was created meanwhile, or it is empty and has no byte 0
@@ -293,34 +306,36 @@ class S3Client:
         """Returns the name of an operation as in AWS policies, and the URL of the object."""
         return f"{operation.title().replace('_', '')} {self.url}{key}"
 
-    def _convert_error(self, operation: str, key: str, error: Exception, client: Any) -> StoreError:
-        """Returns the exception to raise for *error*. Loads credentials or the server time again if that may help."""
+    def _convert_error(
+        self, operation: str, key: str, error: Exception, keys: Keys | None
+    ) -> StoreError:
+        """Returns the exception to raise for *error*. Loads credentials or the server time again if that may help.
+
+        *keys*: those of the request; None if only the body of its answer has failed.
+        """
         action = self._describe(operation, key)
         if isinstance(error, StoreError):
             return error
         if isinstance(error, boto_errors.ClientError):
             answer = _s3_error(error)
-            if needs_credentials(answer.code):
-                self._renew(client)
+            if keys is not None and answer.code in EXPIRED:
+                return self._credentials.after_expiry(keys, explain(action, answer))
+            if keys is not None and needs_credentials(answer.code):
+                return StoreRefused(
+                    f"{explain(action, answer)}; {self._credentials.after_wrong(keys)}"
+                )
             if answer.code == SKEWED:
                 self._learn_server_time(error)
             return kind_of(answer, operation)(explain(action, answer))
         inner = getattr(error, "kwargs", {}).get("error")
         if isinstance(inner, StoreError):  # raised by the body and wrapped by botocore
             return type(inner)(f"{action}: {inner}")
-        if "Invalid header value" in str(error):  # the text would show the credentials
-            self._renew(client)
-            return StoreRefused(
-                f"{action}: a header contains a line break; check the credentials for one"
-            )
+        # the text of this error would show the keys
+        if keys is not None and "Invalid header value" in str(error):
+            hint = self._credentials.after_wrong(keys)
+            return StoreRefused(f"{action}: a header contains a line break; {hint}")
         if isinstance(error, _DAMAGED):
             return TransferDamaged(f"{action}: {error}")
-        if isinstance(error, _NO_CREDENTIALS):
-            self._renew(client)
-            return StoreRefused(
-                f"{action}: {error}; set credentials in the environment, in ~/.aws/credentials (profile)"
-                " or by an instance role"
-            )
         if isinstance(error, _INVALID_ANSWER):
             return StoreError(f"{action}: invalid answer: {error!r}")
         if isinstance(error, boto_errors.SSLError) and "CERTIFICATE_VERIFY_FAILED" in str(error):
@@ -345,17 +360,6 @@ class S3Client:
             self.url,
         )
 
-    def _renew(self, failed: Any) -> None:
-        """Creates a new boto3 client, which loads the credentials again. *failed*: the client that was refused."""
-        with self._lock:
-            if self._client is not failed or time.monotonic() - self._created_s < RENEW_EVERY_S:
-                return
-            try:
-                self._client = self._make()
-            except StoreError as error:  # for example, the credentials file is half written
-                log.warning("cannot load credentials: %s; retrying after the next failure", error)
-                self._created_s = time.monotonic()
-
     def _make(self) -> Any:
         options = self._options
         config = Config(
@@ -370,12 +374,7 @@ class S3Client:
         )
         try:
             session = _session(options)
-            # a file of variables with CRLF leaves a carriage return in each value
-            providers = session.get_component("credential_provider")
-            with contextlib.suppress(boto_errors.UnknownCredentialError):  # a profile is named
-                providers.get_provider("env").environ = {
-                    name: text.strip() for name, text in os.environ.items()
-                }
+            session.register_component("credential_provider", _HeldKeys(self._credentials))
             client = session.create_client(
                 "s3",
                 endpoint_url=options.endpoint_url or None,
@@ -393,7 +392,6 @@ class S3Client:
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)
-        self._created_s = time.monotonic()
         return client
 
     def _send_at_once(self, params: dict[str, Any], **_: Any) -> None:

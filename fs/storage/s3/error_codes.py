@@ -22,15 +22,16 @@ from fs.storage.base import (
     UploadMissing,
 )
 
-# Expired credentials: boto3 loads new ones, and the calls continue.
-EXPIRED = "ExpiredToken ExpiredTokenException InvalidToken RequestExpired TokenRefreshRequired"
-# Wrong credentials: refused, but they may have been corrected, so they are loaded again as well.
+# For these two groups, the keys are loaded again. fs.storage.s3.credentials decides whether an expiry is a refusal.
+EXPIRED = (
+    "ExpiredToken ExpiredTokenException InvalidToken RequestExpired TokenRefreshRequired".split()
+)
 WRONG_CREDENTIALS = "InvalidAccessKeyId SignatureDoesNotMatch InvalidClientTokenId"
 SKEWED = "RequestTimeTooSkewed"
 
-# Codes whose HTTP status would be misleading.
+# Codes whose HTTP status would be misleading. botocore reports 500 for each error in the body of a 200.
 _CODES: dict[type[StoreError], str] = {
-    StoreError: f"""{EXPIRED} {SKEWED} SlowDown InternalError TemporaryRedirect
+    StoreError: f"""{" ".join(EXPIRED)} {SKEWED} SlowDown InternalError TemporaryRedirect
         Throttling ThrottlingException ThrottledException KMS.ThrottlingException
         RequestThrottled RequestThrottledException RequestLimitExceeded BandwidthLimitExceeded
         RequestTimeout RequestTimeoutException PriorRequestNotComplete ConditionalRequestConflict
@@ -41,17 +42,15 @@ _CODES: dict[type[StoreError], str] = {
     # InvalidPart: the stored parts are not the recorded ones, so the upload has to start again
     UploadMissing: "NoSuchUpload InvalidPart InvalidPartOrder",
     ObjectChanged: "PreconditionFailed",
-    StoreRefused: f"{WRONG_CREDENTIALS} QuotaExceeded",
+    StoreRefused: f"""{WRONG_CREDENTIALS} QuotaExceeded AccessDenied AllAccessDisabled AccountProblem
+        NoSuchBucket EntityTooSmall EntityTooLarge KMS.AccessDeniedException KMS.DisabledException
+        KMS.KMSInvalidStateException KMS.NotFoundException""",
     RequestUnsupported: "NotImplemented InvalidArgument InvalidRequest UnsupportedHeader",
     ObjectArchived: "InvalidObjectState",
 }
 _KINDS = {code: kind for kind, codes in _CODES.items() for code in codes.split()}
 _TRANSIENT_4XX = frozenset((408, 425, 429))
 
-_CREDENTIALS_HINT = (
-    "credentials come from the standard AWS chain: environment, ~/.aws/credentials and ~/.aws/config"
-    " (profile), instance role"
-)
 _HINTS = {
     "AccessDenied": "the credentials do not allow this: check the policies of the user and the bucket",
     "AllAccessDisabled": "ask the owner of the bucket to enable access",
@@ -69,8 +68,6 @@ _HINTS = {
     "InvalidStorageClass": "correct storage_class",
     "KeyTooLongError": "prefix and path together are too long for an S3 key",
     SKEWED: "this machine's clock is wrong; requests are signed with the time of the service from now on",
-    **dict.fromkeys(EXPIRED.split(), "the credentials have expired; loading new ones"),
-    **dict.fromkeys(WRONG_CREDENTIALS.split(), _CREDENTIALS_HINT),
 }
 
 
@@ -101,6 +98,11 @@ def kind_of(answer: S3Error, operation: str = "") -> type[StoreError]:
     return StoreRefused
 
 
+def is_temporary(answer: S3Error) -> bool:
+    """Returns whether the same request may succeed later, with the same keys. Also serves for other AWS services."""
+    return kind_of(answer) is StoreError and not needs_credentials(answer.code)
+
+
 def has_no_reason(answer: S3Error) -> bool:
     """Returns whether the answer has no error code, as for HEAD, so that a GET may give a better one."""
     has_code = not answer.code.isdigit() and answer.code not in ("", "Unknown")
@@ -117,7 +119,7 @@ def needs_checksum(answer: S3Error) -> bool:
 
 def needs_credentials(code: str) -> bool:
     """Returns whether loading the credentials again may help."""
-    return code in f"{EXPIRED} {WRONG_CREDENTIALS}".split()
+    return code in EXPIRED or code in WRONG_CREDENTIALS.split()
 
 
 def explain(action: str, answer: S3Error) -> str:

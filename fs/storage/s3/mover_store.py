@@ -2,7 +2,8 @@
 
 Invariants:
 - Results and errors are those of the store. If a mover is lost, the worker repeats the request at once.
-- It also repeats a request that the service refuses to a mover: the worker may still have valid credentials.
+- It also repeats a request that the service refuses to a mover, or for which that has no keys: the worker may
+  have valid ones.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from fs.storage.body import FileBody
 from fs.storage.movers.buffers import MIN_MOVED_BYTES, is_movable, place_of
 from fs.storage.movers.channel import MoverCrash, MoverLost, MoverMessage
 from fs.storage.movers.pool import MoverKind, MoverPool
+from fs.storage.s3.credentials import KeysUnavailable
 from fs.storage.s3.mover_program import PutPart, ReadRange, StoreFailure, StoreResult, StoreSetup
 from fs.storage.s3.options import S3Options
 
@@ -75,7 +77,7 @@ class MovedStore:
             return None
         if isinstance(result, StoreResult):
             return result
-        if StoreRefused.__name__ in result.kinds:
+        if StoreRefused.__name__ in result.kinds or KeysUnavailable.__name__ in result.kinds:
             return None
         raise next(kind for kind in _ERRORS if kind.__name__ in result.kinds)(result.reason)
 

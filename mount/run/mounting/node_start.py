@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from fs.errors import CkptfsError
 from fs.storage.base import StoreError
 from fs.storage.owner import last_owner
+from fs.storage.s3.credentials import KeysRefused
 from mount.console.output import count_text
 from mount.protocol.calls import ask_worker
 from mount.protocol.errors import CommandError
@@ -91,8 +92,12 @@ class NodeStart:
         if self._ram_id:
             self._last = patiently(wait)
         else:
-            with contextlib.suppress(StoreError):  # the mount reports it, or claims the store later
+            try:
                 self._last = patiently(wait, self._mount.patience.read_timeout_s)
+            except KeysRefused:
+                raise  # the mount would wait as long again for the same answer
+            except StoreError:
+                pass  # the mount reports it, or claims the store later
         if self._last.is_unfinished and len(offers) == 1:  # otherwise the meeting does it
             claim.remove_notes(self._last.id.partition("-")[0])
 

@@ -19,6 +19,8 @@ import urllib3
 from fs.storage.base import ABSENT, KeyTaken, ObjectChanged, ObjectMissing, StoreError, StoreRefused
 from fs.storage.options import S3Options, open_store
 from fs.storage.s3 import boto3_client
+from fs.storage.s3 import credentials as keys
+from fs.storage.s3.credential_chain import CredentialChain
 from fs.storage.s3.store import S3Store
 from tests.fs.storage.lib import MIB, listed, random_bytes, read, s3_options, s3_store
 
@@ -85,7 +87,7 @@ def test_replaced_credentials_are_loaded(
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
-    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
+    monkeypatch.setattr(keys, "RENEW_EVERY_S", 0.0)
     write(rgw.secret_key)
     store = S3Store(rgw.new_bucket(), "", s3_options(rgw, profile="training"))
     store.put("file", b"x", {})
@@ -106,15 +108,13 @@ def test_refused_calls_load_credentials_only_once(
     rgw: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 600.0)
-    store = s3_store(rgw)
+    monkeypatch.setattr(keys, "RENEW_EVERY_S", 600.0)
     made = []
-    make = boto3_client.S3Client._make
-    monkeypatch.setattr(
-        boto3_client.S3Client, "_make", lambda self: (made.append(1), make(self))[1]
-    )
-    later = mock.Mock(wraps=time, monotonic=lambda: time.monotonic() + 601)
-    monkeypatch.setattr(boto3_client, "time", later)
+    load = CredentialChain.load
+    monkeypatch.setattr(CredentialChain, "load", lambda self: (made.append(1), load(self))[1])
+    store = s3_store(rgw)
+    made.clear()
+    store._client._credentials._loaded_s -= 601
 
     def refused(_: int) -> None:
         with pytest.raises(StoreRefused):

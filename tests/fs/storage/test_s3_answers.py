@@ -175,16 +175,12 @@ def test_complete_with_500_and_existing_upload_is_temporary(
         (botocore.exceptions.SSLError(endpoint_url="http://x", error="e"), StoreError),
         (botocore.exceptions.ResponseStreamingError(error="e"), StoreError),
         (botocore.exceptions.HTTPClientError(error="e"), StoreError),
-        (botocore.exceptions.CredentialRetrievalError(provider="p", error_msg="e"), StoreError),
         (botocore.exceptions.IncompleteReadError(actual_bytes=1, expected_bytes=2), StoreError),
         (ConnectionResetError("reset"), StoreError),
         (TypeError("string indices must be integers"), StoreError),
         (botocore.exceptions.FlexibleChecksumError(error_msg="e"), TransferDamaged),
         (botocore.exceptions.HTTPClientError(error=TransferDamaged("ended")), TransferDamaged),
         (TransferDamaged("ended"), TransferDamaged),
-        (botocore.exceptions.NoCredentialsError(), StoreRefused),
-        (botocore.exceptions.PartialCredentialsError(provider="p", cred_var="v"), StoreRefused),
-        (botocore.exceptions.SSOTokenLoadError(error_msg="e"), StoreRefused),
         (botocore.exceptions.ParamValidationError(report="r"), StoreRefused),
         (botocore.exceptions.NoRegionError(), StoreRefused),
     ],
@@ -192,6 +188,8 @@ def test_complete_with_500_and_existing_upload_is_temporary(
 def test_botocore_errors_are_classified(
     monkeypatch: pytest.MonkeyPatch, error: Exception, kind: type[StoreError]
 ) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIATEST")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     client = S3Client("bucket", "", S3Options(endpoint_url="http://127.0.0.1:1"))
 
     class Failing:

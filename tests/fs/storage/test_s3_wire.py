@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from fs.storage.base import ObjectMissing, StoreError, StoreRefused, TransferDamaged
+from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, StoreRefused, TransferDamaged
 from fs.storage.options import S3Options
-from fs.storage.s3 import boto3_client
+from fs.storage.s3 import boto3_client, credentials
 from fs.storage.s3.store import S3Store
 from tests.fs.storage.lib import MIB
 from tests.support.waiting import wait_until
@@ -126,6 +126,34 @@ def test_error_in_successful_answer_is_an_error(
         assert server.requests[-1][0] == "DELETE"  # the upload is aborted
 
 
+@pytest.mark.parametrize(
+    "operation", ["complete_multipart_upload", "copy_object", "upload_part_copy"]
+)
+@pytest.mark.parametrize(
+    ("status", "code", "kind"),
+    [
+        (200, "SlowDown", StoreError),
+        (200, "SomethingNew", StoreError),
+        (200, "AccessDenied", StoreRefused),
+        (200, "KMS.DisabledException", StoreRefused),
+        (200, "PreconditionFailed", ObjectChanged),
+        (400, "RequestTimeout", StoreError),
+        (409, "OperationAborted", StoreError),
+    ],
+)
+def test_code_of_an_error_counts_and_not_its_status(server, store, operation, status, code, kind):
+    parameters = {
+        "complete_multipart_upload": {"UploadId": "1"},
+        "copy_object": {"CopySource": "bucket/a"},
+        "upload_part_copy": {"CopySource": "bucket/a", "UploadId": "1", "PartNumber": 1},
+    }
+    # S3 sends spaces until it knows the result
+    server.replies = [Reply(status, error(status, code).body.replace(b"?>", b"?>\n   "))]
+    with pytest.raises(StoreError, match=code) as caught:
+        store._client.call(operation, "file", **parameters[operation])
+    assert type(caught.value) is kind
+
+
 @pytest.mark.parametrize("body", [b"<CopyObjectResult><ETag>e</ET", b"   ", b""])
 def test_truncated_success_is_an_error(server: ReplyServer, store: S3Store, body: bytes) -> None:
     server.replies = [HEAD, Reply(body=body)]
@@ -202,7 +230,7 @@ def test_failed_head_is_followed_by_get(server: ReplyServer, store: S3Store) -> 
 def test_expired_credentials_are_replaced(
     server: ReplyServer, store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
+    monkeypatch.setattr(credentials, "RENEW_EVERY_S", 0.0)
     for code, status in (("ExpiredToken", 400), ("InvalidToken", 400), ("RequestExpired", 403)):
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"AKIA{code}")
         server.replies = [error(status, code), Reply(headers={"ETag": '"e"'})]
@@ -216,7 +244,7 @@ def test_expired_credentials_are_replaced(
 def test_expired_credentials_are_replaced_after_head(
     server: ReplyServer, store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(boto3_client, "RENEW_EVERY_S", 0.0)
+    monkeypatch.setattr(credentials, "RENEW_EVERY_S", 0.0)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIANEW")
     # botocore requests the region of the bucket in between
     server.replies = [Reply(400), Reply(400), error(400, "ExpiredToken"), HEAD]
