@@ -153,6 +153,9 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     # its memory is full of files that are not uploaded yet
     has_memory_pressure: bool = msgspec.field(default=False, name="pressed")
     draining: bool = False  # it waits for all uploads
+    has_last_copies: bool = (
+        False  # it is stopping, and needs etcd and the elected node until they are stored
+    )
     refuses_bytes: int = 0  # it has no room for replicas of this size or larger (0: no limit)
     unreachable: dict[str, str] = {}
     arena: int = 0  # number of its arena

@@ -4,7 +4,7 @@
 #     ./examples/deploy/release.sh
 #
 #   dist/ckptfs-VERSION-ARCHITECTURE.tar.gz   the command with its own Python, libfuse and etcd; runs from any directory
-#   dist/ckptfs_*.deb, dist/ckptfs-*.rpm      the same, with the systemd unit, the mount helper and shell completion
+#   dist/ckptfs_*.deb, dist/ckptfs-*.rpm      the same, with the systemd unit, the mount helpers and shell completion
 #   dist/wheels                               ckptfs alone, for pip
 #   dist/SHA256SUMS
 #
@@ -95,7 +95,7 @@ arrange_package() {
     mv "$root$prefix/LICENSES" "$share/doc/ckptfs/copyright"
     ln -s ../libexec/{python3,etcd,mount.fuse.ckptfs} "$root$prefix/bin" # mounts of release 0.4.0 use these paths
     ln -s "$prefix/bin/ckptfs" "$root/usr/bin"
-    ln -s "$prefix/bin/mount.fuse.ckptfs" "$root/usr/sbin"
+    ln -s "$prefix/bin/mount.fuse.ckptfs" "$prefix/libexec/umount.fuse.ckptfs" "$root/usr/sbin"
     sed 's,=/usr/local/bin/ckptfs,=/usr/bin/ckptfs,' examples/deploy/systemd/ckptfs@.service \
         >"$root/usr/lib/systemd/system/ckptfs@.service"
     "$tree/bin/ckptfs" completion bash >"$share/bash-completion/completions/ckptfs"
@@ -164,6 +164,7 @@ $(sed s/%/%%/g "$scripts/postrm")
 $prefix
 /usr/bin/ckptfs
 /usr/sbin/mount.fuse.ckptfs
+/usr/sbin/umount.fuse.ckptfs
 /usr/lib/systemd/system/ckptfs@.service
 /usr/share/ckptfs
 /usr/share/doc/ckptfs

@@ -1,4 +1,4 @@
-"""Reads from /proc whether the thread that sent a request is creating a name, and whether it is being killed.
+"""Reads from /proc whether the thread that sent a request is creating a name, unmounts, or is being killed.
 
 The kernel sends the same LOOKUP for stat(2) and for open(2) with O_CREAT. Only the arguments of the caller's system
 call differ. Reading them requires permission to trace the process, which root has. Without it the result is False.
@@ -10,9 +10,10 @@ import contextlib
 import os
 import signal
 import struct
+from collections.abc import Callable
 from typing import NamedTuple
 
-PATH_BYTES = 4096
+PATH_BYTES, MAX_LINKS = 4096, 40
 # without a handler, these are ignored or stop the process
 _NOT_FATAL = sum(
     1 << (signal.Signals[f"SIG{name}"] - 1)
@@ -126,6 +127,34 @@ def _signal_masks(pid: int) -> tuple[int, int]:
     except (OSError, KeyError):
         return 0, 0
     return (own | shared) & ~blocked & ~ignored, handled
+
+
+def unmounts(pid: int, mountpoint: Callable[[], str]) -> bool:
+    """Returns whether a thread is this user's umount(8) of *mountpoint*, and not of a copy of that mount elsewhere."""
+    try:
+        with open(f"/proc/{pid}/comm", "rb") as file:
+            if file.read() != b"umount\n" or os.fstat(file.fileno()).st_uid != os.getuid():
+                return False
+        if os.readlink(f"/proc/{pid}/ns/mnt") != os.readlink("/proc/self/ns/mnt"):
+            return False
+        with open(f"/proc/{pid}/cmdline", "rb") as file:
+            paths = [word for word in os.fsdecode(file.read()).split("\0")[1:] if word[:1] == "/"]
+    except OSError:
+        return False
+    return any(_leads_to(path, mountpoint()) for path in paths)
+
+
+def _leads_to(path: str, mountpoint: str) -> bool:
+    """Like a comparison with os.path.realpath, which would wait for the mount, and so for its caller."""
+    real, names, links = "/", path.split("/"), 0
+    while names and real != mountpoint and links < MAX_LINKS:
+        step = os.path.normpath(os.path.join(real, names.pop(0)))
+        if step != mountpoint and os.path.islink(step):
+            target, links = os.readlink(step), links + 1
+            real, names = "/" if target[:1] == "/" else real, target.split("/") + names
+        else:
+            real = step
+    return real == mountpoint and set(names) <= {"", "."}
 
 
 def program_of(pid: int) -> tuple[int, bytes] | None:

@@ -9,7 +9,7 @@ Invariant: only a process that has started after a death waits.
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from pyfuse3 import FileInfo, RequestContext
 
@@ -37,8 +37,9 @@ class LoneOps(FuseOps):
         paths: ObjectKeys,
         is_restarted: Callable[[int], bool],
         outside: LookObserver | None = None,
+        before_statfs: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
-        super().__init__(vfs, stats, None, recording, outside=outside)
+        super().__init__(vfs, stats, None, recording, outside=outside, before_statfs=before_statfs)
         self._first_looks = looks
         self._paths = paths
         self._is_restarted = is_restarted

@@ -180,7 +180,7 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
     """Copy files without another replica to other nodes, then unmount MOUNTPOINT.
 
     Exit status 6: some files still have no other replica. They are listed, and MOUNTPOINT stays mounted. SIGTERM to the
-    supervisor does the same, for at most stop_grace_s (a setting).
+    supervisor does the same, but unmounts in the end.
 
     Example: ckptfs drain /ckpt --timeout 2m
     """

@@ -340,11 +340,12 @@ def restart(mountpoint: str, timeout_s: float, as_json: bool) -> None:
     "--directory", default="/sbin", show_default=True, help="Where mount(8) looks for helpers."
 )
 def install_helper(directory: str) -> None:
-    """Install the helper for the type fuse.ckptfs, so that mount(8) and /etc/fstab can mount ckptfs.
+    """Install the helpers for the type fuse.ckptfs: mount(8) and /etc/fstab can then mount, and umount(8) waits.
 
     Example: ckptfs install-helper && mount -t fuse.ckptfs ckptfs /ckpt -o size=50%
     """
-    say(f"installed {mount_helper.install(Path(directory))}")
+    for path in mount_helper.install(Path(directory)):
+        say(f"installed {path}")
 
 
 @click.command(short_help="Upload remaining files, then unmount.")
@@ -409,7 +410,7 @@ def umount(
                 text = f"in use by {users}; uploading first, stop them meanwhile"
                 say(f"{run.mountpoint()}: {text}", err=True)
             request = DrainRequest(0.0 if no_drain else drain_s, confirm=discard)
-            drained = _drain(run, request, quiet)
+            drained = drain_with_progress(run, request, quiet=quiet)
             if discard and drained is not None:
                 _refuse_loss(run.mountpoint(), drained, discard_skipped=discard_skipped)
     agent = agent_report(run)
@@ -480,7 +481,9 @@ def _print_unmounted(
     return 0 if discard else EXIT_NOT_DURABLE
 
 
-def _drain(run: run_dir.RunDir, request: DrainRequest, quiet: bool) -> DrainAnswer | None:
+def drain_with_progress(
+    run: run_dir.RunDir, request: DrainRequest, *, quiet: bool
+) -> DrainAnswer | None:
     """Uploads remaining files. None: the worker did not report the result."""
     try:
         with ProgressBar("draining", quiet=quiet) as bar:

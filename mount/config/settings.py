@@ -169,7 +169,8 @@ DESCRIPTIONS = {
         "hang_timeout_s": "replace a worker that has not answered for this long; 0.1 to 86400",
         "give_up_s": "fail requests with EIO after this long without a worker; 0.1 to 86400",
         "stop_grace_s": (
-            "after SIGTERM, except in a job: time to copy remaining files, and for applications to stop; 0.1 to 86400"
+            "after SIGTERM, except in a job: time for applications to stop; if you set it, also the limit for copying "
+            "the remaining files; 0.1 to 86400"
         ),
     },
     "The store": {
@@ -188,7 +189,9 @@ DESCRIPTIONS = {
             "it fails with EIO; 1 to 86400" + _IN_JOBS
         ),
         "reserve": "share of the memory to keep free by evicting uploaded files; `0%` to `50%`",
-        "umount_drain_s": "how long `umount` and `run` upload; the default counts from the last progress; 0 to 86400",
+        "umount_drain_s": (
+            "how long `umount`, `run` and a stop upload; the default counts from the last progress; 0 to 86400"
+        ),
         "scrub_mib_s": "speed at which files in memory are checked for damage, in MiB/s; 0 (off) to 100000",
         "scrub_period_s": "shortest time between two checks of the same file; 1 to 31622400",
     },

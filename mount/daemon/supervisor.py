@@ -42,7 +42,13 @@ from mount.daemon.supervision.agent_process import AgentProcess
 from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
-from mount.daemon.supervision.signals import DISCONNECT_SIGNAL, STOP_SIGNALS, JobSignals, SignalPipe
+from mount.daemon.supervision.signals import (
+    DISCONNECT_SIGNAL,
+    SHUTDOWN_SIGNAL,
+    STOP_SIGNALS,
+    JobSignals,
+    SignalPipe,
+)
 from mount.daemon.supervision.standby import StandbySupervisor, await_takeover
 from mount.daemon.supervision.start_report import StartReport
 from mount.daemon.supervision.store_link import StoreLink
@@ -91,8 +97,9 @@ class Supervisor:
         self.agent = AgentProcess(settings, self.standby.alive_fd)
         self.store = StoreLink(self.run_dir)
         self.is_kept: bool = settings.get("is_kept", False)  # continues the mount in the store
-        self.shutdown = Shutdown(self.name, self.target, self.systemd, self.store)
+        self.shutdown = Shutdown(self.run_dir, self.target, self.systemd, self.store)
         self.signals = JobSignals() if self.is_job else SignalPipe()
+        self.was_signalled = False  # with SIGTERM or SIGINT
         self.device_fd = -1
         self.device_number = ""  # of the filesystem
         self.port_fd: int | None = None
@@ -266,8 +273,9 @@ class Supervisor:
             for fd, events in self.epoll.poll(TICK_S):
                 if fd == self.device_fd:
                     if events & (select.EPOLLERR | select.EPOLLHUP):
-                        return self._finish()
-                    if self.refusal is not None and not self.refusal.answer_requests():
+                        if not self._begin_last_drain(is_unmounted=True):
+                            return self._finish()
+                    elif self.refusal is not None and not self.refusal.answer_requests():
                         return self._finish()
                 elif fd == self.signals.fd:
                     self._handle_signals(self.signals.read())
@@ -296,10 +304,23 @@ class Supervisor:
                 self.pool.kill_all()
                 return 1
             self.agent.tick(now_s)
-            if self.mounted and not (self.shutdown.is_detached or self.shutdown.is_handed_over):
+            has_ended = self.shutdown.is_detached or self.shutdown.is_in_last_drain
+            if self.mounted and not (has_ended or self.shutdown.is_handed_over):
                 self.store.give(self.device_fd)
-            if not self.shutdown.tick(now_s, self.pool.active, self.config["stop_grace_s"]):
+            goes_on = self.shutdown.tick(now_s, self.pool.active, self.config["stop_grace_s"])
+            if not (goes_on or self._begin_last_drain(is_unmounted=False)):
                 return self._finish()
+
+    def _begin_last_drain(self, *, is_unmounted: bool) -> bool:
+        """Returns whether the supervisor stays for it. A job uploads its last files itself."""
+        if (
+            self.shutdown.is_in_last_drain
+            or self.is_job
+            or not (self.mounted and self._has_copies())
+        ):
+            return False
+        self.epoll.unregister(self.device_fd)
+        return self.shutdown.begin_last_drain(self.pool.active, is_unmounted=is_unmounted)
 
     def _read_link(self, fd: int) -> bool:
         """Reads messages of a worker. Returns False if the mount has ended."""
@@ -308,6 +329,8 @@ class Supervisor:
                 continue
             messages = worker.receive()
             for message in messages or []:
+                if message.get("is_last") and self.shutdown.is_in_last_drain:
+                    return False
                 self._handle_message(worker, message)
             if messages is None and worker is self.pool.active:
                 return self._worker_died(worker)
@@ -380,6 +403,9 @@ class Supervisor:
         self.pool.active = None
         poll = select.poll()
         poll.register(self.device_fd, 0)
+        if self.shutdown.is_in_last_drain:
+            log.warning("the worker has died during the last uploads; mount again before a reboot")
+            return False
         if poll.poll(0):
             return False
         if not self.mounted:
@@ -486,17 +512,27 @@ class Supervisor:
     # signals and exit
 
     def _handle_signals(self, numbers: set[int]) -> None:
-        if signal.SIGHUP in numbers:
+        if signal.SIGHUP in numbers and not self.shutdown.is_in_last_drain:
             self._begin_restart()
         if DISCONNECT_SIGNAL in numbers:
             self.shutdown.disconnect()
-        if numbers & STOP_SIGNALS:
-            must_wait = self._has_copies() or self.store.is_needed
-            if self.mounted and not self.shutdown.is_draining and must_wait:
-                self.shutdown.begin_drain(self.pool.active, self.config["stop_grace_s"])
-            else:
-                # nothing to drain, or the second signal
-                self.shutdown.detach(self.config["stop_grace_s"])
+        if numbers & {*STOP_SIGNALS, SHUTDOWN_SIGNAL}:
+            is_second = self.was_signalled and bool(numbers & STOP_SIGNALS)
+            self.was_signalled |= bool(numbers & STOP_SIGNALS)
+            worker, grace_s = self.pool.active, self.config["stop_grace_s"]
+            if is_second:
+                self.shutdown.limit_uploads(worker, 0.0)
+            if is_second or not (self.mounted and (self._has_copies() or self.store.is_needed)):
+                self.shutdown.detach(grace_s)
+            elif not self.shutdown.is_draining:
+                self.shutdown.begin_drain(worker, grace_s, is_given=self._is_given("stop_grace_s"))
+
+    def _is_given(self, key: str) -> bool:
+        """Returns whether the user has set a key (mount.config.active)."""
+        try:
+            return key in json.loads((self.run_dir / "config.json").read_bytes())["origins"]
+        except (OSError, ValueError):
+            return False
 
     def _has_copies(self) -> bool:
         """Returns whether files are copied elsewhere, which a worker should complete before it stops."""

@@ -45,8 +45,8 @@ from fs.syscalls import PR_SET_PDEATHSIG
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from mount.config.settings import Settings
-from mount.control.handlers.drain import drain_before_exit
 from mount.control.server import ControlServer
+from mount.daemon.last_drain import LastDrain
 from mount.monitoring import log_format
 from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
@@ -77,7 +77,6 @@ class SupervisorLink:
     def __init__(self, fd: int, supervisor_pid: int) -> None:
         self._socket = socket.socket(fileno=fd)
         self._supervisor_pid = supervisor_pid
-        self._has_drained = False
 
     def send(self, *fds: int, **message: Any) -> None:
         socket.send_fds(self._socket, [json.dumps(message).encode()], fds)
@@ -127,7 +126,7 @@ class SupervisorLink:
         _exit_with_supervisor(self._supervisor_pid)
         self.report_standby()
 
-    async def serve(self, node: Node) -> None:
+    async def serve(self, node: Node, last_drain: LastDrain) -> None:
         """Answers the supervisor: a pong shows that the event loop runs. Exits the process if the link closes."""
         self._socket.setblocking(False)
         link = trio.socket.from_stdlib_socket(self._socket)
@@ -137,16 +136,18 @@ class SupervisorLink:
                 if message["type"] == "ping":
                     await link.send(json.dumps({"type": "pong"}).encode())
                 elif message["type"] == "drain":
-                    nursery.start_soon(self._drain, node, message["timeout_s"])
+                    nursery.start_soon(self._drain, last_drain, message)
                 elif message["type"] == "leave":
                     await node.leave()
                     break
             os._exit(0)  # without "leave" the supervisor has died, and SIGKILL is on its way
 
-    async def _drain(self, node: Node, timeout_s: float) -> None:
-        is_first, self._has_drained = not self._has_drained, True
-        left = await drain_before_exit(node, timeout_s, is_first=is_first)
-        self.send(type="drained", left=left)
+    async def _drain(self, last_drain: LastDrain, message: dict[str, Any]) -> None:
+        # a supervisor of 0.7.0 sends only "timeout_s"
+        is_last, is_unmounted = message.get("is_last", True), message.get("is_unmounted", False)
+        timeout_s = None if message.get("while_advancing") else message["timeout_s"]
+        left = await last_drain.drain(timeout_s, is_last=is_last, is_unmounted=is_unmounted)
+        self.send(type="drained", left=left, is_last=is_last)
 
 
 async def _serve(
@@ -155,11 +156,12 @@ async def _serve(
     arguments: dict[str, Any],
     link: SupervisorLink,
     control: socket.socket,
+    last_drain: LastDrain,
 ) -> None:
     vfs, resources = node.vfs, node.core.resources
     run_dir = Path(arguments["run_dir"])
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(link.serve, node)
+        nursery.start_soon(link.serve, node, last_drain)
         await nursery.start(session.run)
         try:
             await node.start(nursery)
@@ -184,6 +186,9 @@ async def _serve(
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
         gc.set_threshold(*GC_THRESHOLDS)
         await pyfuse3.main(max_tasks=MAX_WAITING)
+        if node.core.has_copies and not resources.is_job:
+            await last_drain.finish_closes()
+            await trio.sleep_forever()  # the supervisor sends "drain" and "leave"
         await node.leave()
         nursery.cancel_scope.cancel()
 
@@ -291,6 +296,7 @@ def main() -> None:
         recording = RecordingVfs(
             node.vfs, open_file, core.paths, core.own_files.entries, core.kernel.writer_of
         )
+    last_drain = LastDrain(node, table, Path(arguments["run_dir"]))
     ops = FuseOps(
         node.vfs,
         session.stats,
@@ -298,6 +304,7 @@ def main() -> None:
         recording,
         node.core.kernel.has_passthrough,
         node.store_looks,
+        last_drain.before_statfs,
     )
     if access is None and recording is not None:
         ops = LoneOps(
@@ -308,9 +315,10 @@ def main() -> None:
             core.paths,
             core.kernel.is_restarted,
             node.store_looks,
+            last_drain.before_statfs,
         )
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
-        trio.run(_serve, node, session, arguments, link, control)
+        trio.run(_serve, node, session, arguments, link, control, last_drain)
     finally:
         pyfuse3.close(unmount=False)

@@ -174,6 +174,8 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "ckptfs@" not in done.stderr, done.stderr
     assert {"OOMPolicy=continue", "StartLimitIntervalSec=0"} <= set(text.splitlines())
+    # each of these gives the service a mount namespace, the first only in systemd 239
+    assert not re.search(r"^(MountFlags|Private|Protect|Read|Bind|Inaccessible)", text, re.M)
     before = re.findall(r"^ExecStartPre=(.)", text, re.MULTILINE)
     assert before == ["-", "-"]  # both fail on a dead mount, which must not stop the restart
     settings = load_with_overrides(DEPLOY / "systemd/ckpt.toml", []).settings

@@ -485,17 +485,18 @@ def test_damaged_and_foreign_index(make_mount: MakeMount) -> None:
 
 @pytest.fixture
 def mount_helper() -> Iterator[Path]:
-    """Installs the helper for mount(8), and restores the previous file at the end."""
-    path = Path("/sbin/mount.fuse.ckptfs")
-    before = path.read_bytes() if path.exists() else None
+    """Installs the helpers for mount(8) and umount(8), and restores the previous files at the end."""
+    paths = [Path(f"/sbin/{name}.fuse.ckptfs") for name in ("mount", "umount")]
+    before = {path: path.read_bytes() for path in paths if path.exists()}
     environment = os.environ | {"PYTHONPATH": str(REPO_ROOT)}
     subprocess.run(
         [sys.executable, "-m", "mount.cli.main", "install-helper"], env=environment, check=True
     )
-    yield path
-    path.unlink()
-    if before is not None:
-        path.write_bytes(before)
+    yield paths[0]
+    for path in paths:
+        path.unlink()
+    for path, script in before.items():
+        path.write_bytes(script)
         path.chmod(0o755)
 
 

@@ -8,7 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable
 from functools import partial
@@ -18,7 +17,6 @@ import msgspec
 import trio
 
 from fs.metadata.object_table import StoredObject
-from fs.upload.durability import SKIPPED
 from mount.control.handlers.wait import await_news_of_deaths
 from mount.node.job import Job, outcome_of
 from mount.node.node import Node
@@ -28,21 +26,22 @@ from mount.node.unsaved import (
     CONFIRM_S,
     Unconfirmed,
     missing_objects,
+    report_change,
     store_progress,
     summarize_unsaved,
 )
 from mount.node.uploads import Uploads
-from mount.protocol.answers import DrainAnswer, Notice, StoreProgress
+from mount.protocol.answers import MAX_LISTED, DrainAnswer, Notice, StoreProgress, UnsavedReport
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import DrainRequest
 
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember
 
-log = logging.getLogger("ckptfs.drain")
-
 RETRY_S = 2.0  # during a drain, failed uploads are retried this often
 POLL_S = 0.1
+CLOSE_S = 10.0  # at a mount's end, uploads wait this long for the close of a file
+MAX_NAMED = 5000  # journald drops the lines of a service beyond 10,000 in 30 s
 
 
 async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
@@ -58,37 +57,54 @@ async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
     return answer
 
 
-async def drain_before_exit(node: Node, timeout_s: float, *, is_first: bool) -> int:
-    """Drains before the supervisor stops, logs the changes that are left, and returns their number.
-
-    The supervisor asks again for as long as the mount is in use.
-    """
-    if not node.core.has_copies:
-        return 0
-    level = logging.INFO if is_first else logging.DEBUG
-    drained = "durable" if node.cluster is None else "on other nodes"
-    log.log(level, "draining for at most %.0f s", timeout_s)
+async def drain_before_exit(node: Node, timeout_s: float | None) -> DrainAnswer:
+    """Drains a mount that is about to end, maybe with its machine. The answer names up to `MAX_NAMED` changes."""
     await node.vfs.writing.catch_up()
-    answer = await _drain(node, DrainRequest(timeout_s=timeout_s), Job())
-    left = answer.unsaved_count
-    for each in answer.unsaved:
-        if each.state != SKIPPED:
-            log.warning("not %s: %s (%s)", drained, each.key, each.reason)
-    if left:
-        log.warning("changes that exist only here: %d; the next mount has them", left)
-    else:
-        excluded = answer.skipped_count
-        text = f", except files that rules exclude: {excluded}" if excluded else ""
-        log.log(level, "everything is %s%s", drained, text)
-    return left
+    answer = None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_give_up_on_open_files, node, nursery.cancel_scope)
+        answer = await _drain(node, DrainRequest(timeout_s=timeout_s), Job(), is_exit=True)
+        nursery.cancel_scope.cancel()
+    if answer is None:
+        answer = await _drain(node, DrainRequest(timeout_s=0.0), Job(), is_exit=True)
+    if answer.unsaved_count > MAX_LISTED:
+        named = {each.key: each for each in [*await _unsaved_changes(node), *answer.unsaved]}
+        answer.unsaved = list(named.values())
+    return answer
 
 
-async def _drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
+async def _give_up_on_open_files(node: Node, drain: trio.CancelScope) -> None:
+    """Cancels a single mount's drain that waits only for a close. A cluster's drain never waits for one."""
+    if node.cluster is not None or node.uploads is None:
+        return
+    idle_s, written = 0.0, 0
+    while idle_s < CLOSE_S:
+        await trio.sleep(RETRY_S)
+        status = upload_status(node)
+        is_busy = status["uploading_count"] or status["trouble_count"] or status["awaits_store"]
+        is_idle = not is_busy and status["written_objects"] == written
+        idle_s = idle_s + RETRY_S if is_idle and node.core.open_files.writing_inodes() else 0.0
+        written = status["written_objects"]
+    drain.cancel()
+
+
+async def _unsaved_changes(node: Node) -> list[UnsavedReport]:
+    if node.cluster is None:
+        page = await node.require_uploads().durability.unsaved_page("", 0, MAX_NAMED)
+        return [report_change(node, change) for _, change in page]
+    inos = node.cluster.handover.left()[:MAX_NAMED]
+    return [report for ino in inos for report in first_reports(node, [ino])]
+
+
+async def _drain(
+    node: Node, request: DrainRequest, job: Job, *, is_exit: bool = False
+) -> DrainAnswer:
+    drain_for = partial(_drain_for, node, request, job, is_exit=is_exit)
     limit_s = node.core.settings.umount_drain_s
     if request.timeout_s is not None:
-        return await _drain_for(node, request, job, max(0.0, request.timeout_s))
+        return await drain_for(max(0.0, request.timeout_s))
     if "umount_drain_s" in node.core.resources.given:
-        return await _drain_for(node, request, job, limit_s)
+        return await drain_for(limit_s)
     # the default limit counts from the last progress
     end_s = trio.current_time() + limit_s
 
@@ -105,9 +121,7 @@ async def _drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
         nursery.start_soon(follow_progress)
         while True:
             due_s = end_s
-            outcome = await outcome_of(
-                _drain_for(node, request, job, max(0.0, due_s - trio.current_time()))
-            )
+            outcome = await outcome_of(drain_for(max(0.0, due_s - trio.current_time())))
             is_cut_short = isinstance(outcome, CommandError) or outcome.timed_out
             if not (is_cut_short and due_s <= trio.current_time() < end_s):
                 break
@@ -132,11 +146,13 @@ async def _work_left(node: Node) -> float:
     return sum(1 + max(0, attr.size - sent_bytes_of(attr.ino)) for attr in attrs)
 
 
-async def _drain_for(node: Node, request: DrainRequest, job: Job, timeout_s: float) -> DrainAnswer:
+async def _drain_for(
+    node: Node, request: DrainRequest, job: Job, timeout_s: float, *, is_exit: bool
+) -> DrainAnswer:
     if node.cluster is not None:
         if request.confirm and node.uploads is not None:
             await _confirm_last_copies(node, node.cluster)
-        return await _to_other_nodes(node, node.cluster, timeout_s, job)
+        return await _to_other_nodes(node, node.cluster, timeout_s, job, is_exit=is_exit)
     if node.uploads is not None:
         return await _to_store(node, timeout_s, job, confirm=request.confirm)
     return DrainAnswer()
@@ -186,7 +202,7 @@ async def upload_until(uploads: Uploads, deadline_s: float) -> bool:
 
 
 async def _to_other_nodes(
-    node: Node, cluster: ClusterMember, timeout_s: float, job: Job
+    node: Node, cluster: ClusterMember, timeout_s: float, job: Job, *, is_exit: bool
 ) -> DrainAnswer:
     sent_before: dict[int, int] = {}
 
@@ -199,7 +215,8 @@ async def _to_other_nodes(
 
     await node.vfs.unclosed.flush_logs()
     job.report(progress)
-    left = await cluster.handover.drain(timeout_s)
+    handover = cluster.handover
+    left = await (handover.drain_for_exit if is_exit else handover.drain)(timeout_s)
     return DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left))
 
 

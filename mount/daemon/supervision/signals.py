@@ -12,6 +12,8 @@ from mount.system.signals import CATCHABLE, SI_QUEUE, signal_fd
 STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT})
 # After an unmount: end, although the mount is still in use. Schedulers send SIGUSR1 and SIGUSR2 to whole jobs.
 DISCONNECT_SIGNAL = signal.SIGRTMAX
+# Like SIGTERM, but it never counts as the second signal, which would end the uploads.
+SHUTDOWN_SIGNAL = signal.SIGPWR
 
 
 class SignalPipe:
@@ -26,6 +28,7 @@ class SignalPipe:
             signal.SIGHUP,
             signal.SIGCHLD,
             DISCONNECT_SIGNAL,
+            SHUTDOWN_SIGNAL,
         ):
             signal.signal(number, lambda *_: None)  # arrives through the wakeup pipe
         # also delivers signals that arrived since `ckptfs mount` started

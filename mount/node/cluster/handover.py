@@ -6,6 +6,7 @@ Invariants:
 - Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
 - A file that is open for writing is never safe. A drain reports it, but does not wait for its close.
 - As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
+- If all nodes stop, they stay until the last has stored its files, because it needs the quorum of etcd.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import trio
 from mount.node.cluster.names import ClusterNames
 from mount.node.cluster.publishing import ClusterPublishing
 from replicator.checkpoints.losses import Losses
-from replicator.etcd import EtcdError
+from replicator.etcd import RETRY_S, EtcdError
 from replicator.metadata.records import name_key
 from replicator.replication.locations import ReplicaLocations
 
@@ -25,6 +26,7 @@ log = logging.getLogger("ckptfs.cluster")
 
 POLL_S = 0.1
 LAST_UPLOADS_S = 5.0  # limited, because the upload of a lost file never ends
+ELECTIONS_S = 15.0  # a node without files waits this long for etcd: others may need its vote
 CANCEL_S = 60.0  # after a drain, a node that is still mounted no longer counts as leaving
 
 
@@ -50,6 +52,7 @@ class Handover:
         self._draining = False
         self._drains = 0
         self._preempted = False
+        self.has_last_copies = False  # during `drain_for_exit`, and after one that has left files
 
     @property
     def is_leaving(self) -> bool:
@@ -154,6 +157,50 @@ class Handover:
             self._background.start_soon(self._cancel_later, self._drains)
         return list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
 
+    async def drain_for_exit(self, timeout_s: float) -> list[int]:
+        """Like `drain`, for a node whose RAM may be erased next, as may that of all others.
+
+        It waits for etcd, which pauses whenever a member leaves.
+        """
+        self._draining = self.has_last_copies = True
+        self._drains += 1
+        patient_until_s = trio.current_time() + ELECTIONS_S
+        with trio.move_on_after(timeout_s):
+            while True:
+                try:
+                    await self._store_last_copies()
+                    break
+                except EtcdError as error:
+                    log.debug("will retry: %s", error)
+                    is_stored = not self.stored_only_on(set(self._membership.members))
+                    if is_stored and trio.current_time() > patient_until_s:
+                        break
+                    await trio.sleep(RETRY_S)
+        self._background.start_soon(self._cancel_later, self._drains)
+        return list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
+
+    async def _store_last_copies(self) -> None:
+        membership = self._membership
+        await membership.refresh()
+        # Two nodes must not each rely on the other. Records arrive in order, so one of them sees that both leave.
+        while not ((own := membership.members.get(self._me.name)) and own.leaving):
+            await trio.sleep(POLL_S)
+            await membership.refresh()
+        while await self._has_last_copies() and await self._can_progress():  # noqa: ASYNC110
+            await trio.sleep(POLL_S)
+        await self._finish_uploads()
+        self.has_last_copies = False
+        await membership.refresh()
+        while membership.outage_s < ELECTIONS_S and self._is_needed():  # noqa: ASYNC110
+            await trio.sleep(POLL_S)
+
+    def _is_needed(self) -> bool:
+        """Returns whether no node stays, and another one still uploads its files."""
+        others = [
+            record for name, record in self._membership.members.items() if name != self._me.name
+        ]
+        return not self.has_staying_nodes() and any(record.has_last_copies for record in others)
+
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""
         return self.has_staying_nodes() or await self.hurry_uploads()
@@ -191,6 +238,6 @@ class Handover:
         await trio.sleep(CANCEL_S)
         if drain != self._drains:
             return  # another drain has begun
-        self._draining = False
+        self._draining = self.has_last_copies = False
         if self._leader is not None:
             self._leader.is_draining = self._preempted

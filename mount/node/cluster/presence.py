@@ -62,6 +62,7 @@ class Presence:
             disk_used_bytes=disk_used_bytes,
             lag_bytes=self._replicas.copier.waiting_bytes(),
             leaving=self._handover.is_leaving,
+            has_last_copies=self._handover.has_last_copies,
             refuses_bytes=self._replicas.space.refuses_bytes,
             has_memory_pressure=leader is not None and leader.has_memory_pressure,
             has_room_left=leader is not None and leader.has_room_left,

@@ -1,0 +1,113 @@
+"""The worker's part of an orderly stop: it makes umount(8) wait, and names the files that stay only in RAM.
+
+Invariants:
+- A file that a program may still be writing is never taken for closed.
+- At a shutdown, the names also go to the system log, because the mount's own log is in RAM.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import syslog
+from pathlib import Path
+
+import trio
+
+from fs.fuse.callers import unmounts
+from fs.fuse.takeover import OpenTable
+from fs.threads import run_in_thread
+from fs.upload.durability import SKIPPED
+from mount.control.handlers.drain import drain_before_exit
+from mount.daemon.supervision import units
+from mount.monitoring.log_format import one_line
+from mount.node.node import Node
+from mount.protocol.answers import DrainAnswer
+from mount.system import mounts
+from mount.system.run_dir import RunDir
+
+log = logging.getLogger("ckptfs.drain")
+
+UNUSED_S, POLL_S = 1.0, 0.01  # the kernel frees a filesystem a moment after it has disconnected it
+
+
+class LastDrain:
+    """Drains the mount with the run directory *run_dir* at its end. *table*: its open files."""
+
+    def __init__(self, node: Node, table: OpenTable, run_dir: Path) -> None:
+        self._node = node
+        self._table = table
+        self._run = RunDir(run_dir.name, run_dir.parent)
+        self._has_drained = False
+        # exists for as long as any process uses the filesystem
+        self._in_use: Path | None = None
+        if (info := mounts.info_at(self._run.mountpoint())) is not None:
+            path = Path("/sys/class/bdi", info.device)
+            self._in_use = path if path.exists() else None
+        self._closes_done = trio.Event()
+
+    async def before_statfs(self, request: int) -> None:
+        """Drains if umount(8) asks for the type of this filesystem, which is its only request.
+
+        The answer "fuse" does not lead it to our helper, and the kernel tells a FUSE daemon of an unmount too late.
+        """
+        core = self._node.core
+        if not core.has_copies or core.resources.is_job:
+            return
+        if unmounts(core.kernel.calls.pid_of(request), self._run.mountpoint):
+            log.info("umount(8) waits for the remaining files")
+            await drain_before_exit(self._node, None)
+
+    async def finish_closes(self) -> None:
+        """Executes the releases that the kernel has dropped at the unmount, as the last one after `umount --lazy`.
+
+        After `umount --force`, programs still have their files open.
+        """
+        with trio.move_on_after(UNUSED_S if self._in_use and self._table.opens() else 0) as waiting:
+            while self._in_use is None or self._in_use.exists():  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+        if not waiting.cancelled_caught:
+            for fh, count in self._table.opens():
+                for _ in range(count):
+                    with contextlib.suppress(OSError):  # it is retried, or named in the log
+                        await self._node.vfs.release(fh)
+        self._closes_done.set()
+
+    async def drain(self, timeout_s: float | None, *, is_last: bool, is_unmounted: bool) -> int:
+        """Drains for the supervisor, and returns the number of changes that are left. *is_last*: log them."""
+        if not self._node.core.has_copies:
+            return 0
+        if not self._has_drained:
+            limit = "as long as it advances" if timeout_s is None else f"at most {timeout_s:.0f} s"
+            log.info("draining for %s", limit)
+        self._has_drained = True
+        if is_unmounted:
+            await self._closes_done.wait()
+        answer = await drain_before_exit(self._node, timeout_s)
+        if is_last:
+            await self._report(answer)
+        return answer.unsaved_count
+
+    async def _report(self, answer: DrainAnswer) -> None:
+        safe = "durable" if self._node.cluster is None else "on other nodes"
+        if not answer.unsaved_count:
+            excluded = answer.skipped_count
+            text = f", except files that rules exclude: {excluded}" if excluded else ""
+            log.info("everything is %s%s", safe, text)
+            return
+        is_lost = await run_in_thread(units.is_shutting_down)
+        state = "lost at this shutdown" if is_lost else f"not {safe}"
+        lines = [
+            f"{state}: {each.key} ({each.reason})"
+            for each in answer.unsaved
+            if each.state != SKIPPED
+        ]
+        fate = "this shutdown loses them" if is_lost else "mount again before a reboot loses them"
+        lines.append(f"changes that exist only in this node's RAM: {answer.unsaved_count}; {fate}")
+        for line in lines:
+            log.warning("%s", line)
+        if self._run.log.exists() and os.path.samestat(os.fstat(2), self._run.log.stat()):
+            syslog.openlog("ckptfs", facility=syslog.LOG_DAEMON)
+            for line in lines:
+                syslog.syslog(syslog.LOG_ERR, one_line(f"{self._run.mountpoint()}: {line}"))

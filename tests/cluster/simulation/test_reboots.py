@@ -1,0 +1,127 @@
+"""Orderly reboots of one node and of all, and the lease of a node that comes back."""
+
+import pytest
+import trio
+
+from fs.errors import CkptfsError
+from mount.config.settings import Settings
+from mount.control.handlers.drain import drain_before_exit
+from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.network import ETCD
+
+LIMIT_S = Settings().umount_drain_s
+
+
+async def shut_down(node):
+    """Does what the supervisor does, and returns the files that are lost."""
+    answer = await node.worker.call(lambda: drain_before_exit(node.parts, None))
+    await node.worker.call(node.parts.leave)
+    node.power_off()
+    return [each.key for each in answer.unsaved]
+
+
+async def three_nodes(cluster):
+    nodes = [await cluster.add(name) for name in "abc"]
+    await cluster.elected()
+    return nodes
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("has_outage", [False, True], ids=["healthy", "election"])
+def test_nodes_that_stop_at_once_keep_the_quorum(seed, has_outage):
+    async def story(cluster):
+        nodes = await three_nodes(cluster)
+        fault = cluster.store.plan.fail("put", key="data", times=-1)
+        await nodes[seed].write("data", b"weights")
+        await cluster.sleep(5)
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                if has_outage:
+                    node.cut(ETCD)
+                nursery.start_soon(shut_down, node)
+            await cluster.sleep(8)
+            for node in nodes:
+                node.heal()
+            await cluster.sleep(60)
+            assert all(node.is_alive for node in nodes)
+            fault.times = 0
+        assert cluster.store.read("data", 100)[0] == b"weights"
+
+    run(story, seed=seed, has_store=True)
+
+
+def test_node_does_not_wait_for_the_store_if_others_stay():
+    async def story(cluster):
+        a, b, _ = await three_nodes(cluster)
+        cluster.store.plan.fail("put", key="data", times=-1)
+        await a.write("data", b"weights")
+        began_s = trio.current_time()
+        assert await shut_down(a) == []
+        assert trio.current_time() - began_s < LEASE_S
+        assert await b.read("data") == b"weights"
+
+    run(story, has_store=True, replicas=0)
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+def test_stop_without_etcd_ends_and_names_the_loss(is_pending):
+    async def story(cluster):
+        a, _, _ = await three_nodes(cluster)
+        await a.write("stored", b"weights")
+        await a.ask("wait")
+        a.cut(ETCD)
+        if is_pending:
+            await a.write("new", b"weights")
+        began_s = trio.current_time()
+        assert await shut_down(a) == ["new"] * is_pending
+        assert trio.current_time() - began_s < (LIMIT_S + 60 if is_pending else 30)
+
+    run(story, has_store=True)
+
+
+@pytest.mark.parametrize("outage_s", [0, 100])
+@pytest.mark.parametrize("mount", [{"cluster": ""}, {}], ids=["alone", "cluster"])
+def test_stop_waits_for_the_store_but_not_for_a_close(mount, outage_s):
+    async def story(cluster):
+        node = await cluster.add()
+        await node.write("a/open", b"whole")
+        await node.ask("wait")
+        node.append(await node.open("a/open"), b"ha")
+        fault = cluster.store.plan.fail("put", key="b/closed", times=-1)
+        await node.write("b/closed", b"weights")
+
+        async def end_outage():
+            await cluster.sleep(outage_s)
+            fault.times = 0
+
+        cluster.nursery.start_soon(end_outage)
+        began_s = trio.current_time()
+        assert set(await shut_down(node)) == {"a/open"}
+        assert trio.current_time() - began_s < outage_s + 60
+        assert cluster.store.read("a/open", 100)[0] == b"whole"
+        assert cluster.store.read("b/closed", 100)[0] == b"weights"
+
+    run(story, has_store=True, **mount)
+
+
+def test_rebooted_node_takes_its_lease_back_at_once():
+    async def story(cluster):
+        a, b, _ = await three_nodes(cluster)
+        await b.write("data", b"weights")
+        began_s = trio.current_time()
+        await a.reboot()
+        assert trio.current_time() - began_s < 60
+        assert await a.read("data") == b"weights"
+
+    run(story, lease_s=120.0)
+
+
+def test_live_node_keeps_its_name():
+    async def story(cluster):
+        a, _, _ = await three_nodes(cluster)
+        lease = a.parts.cluster.names.membership.lease
+        with pytest.raises(CkptfsError, match="already has a node a"):
+            await cluster.add("a")
+        assert a.parts.cluster.names.membership.lease == lease
+
+    run(story)
