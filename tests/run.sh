@@ -124,6 +124,7 @@ LIST
         command -v mpirun.openmpi >/dev/null || echo openmpi-bin
         command -v mpirun.mpich >/dev/null || echo mpich
         command -v gmx >/dev/null || echo gromacs
+        command -v systemd-nspawn >/dev/null || echo systemd-container
         command -v cpio >/dev/null || echo cpio
         command -v debootstrap >/dev/null || echo debootstrap
         [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || echo debian-archive-keyring

@@ -133,6 +133,7 @@ PARTS: dict[str, Callable[[], bool]] = {
     "workflows": check_workflows,
     "archive": partial(run_module, "archive"),
     "release": partial(run_module, "release"),
+    "systemd": partial(run_module, "reboots"),
     "minio": partial(on_store, "minio", "minio-server"),
     "seaweedfs": partial(on_store, "seaweedfs", "seaweedfs"),
     "etcd": on_newest_etcd,

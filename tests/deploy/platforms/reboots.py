@@ -1,0 +1,279 @@
+"""Installs the package on machines with real systemd, and reboots them while uploads are pending.
+
+Run it with `python -m`, as root. Only the build and apt use the network. The store is Ceph, behind a proxy that
+refuses uploads until a shutdown has waited for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from mount.config.settings import Settings
+from tests.deploy.platforms import building, downloads
+from tests.deploy.platforms.booted_node import (
+    GATEWAY,
+    NUMBERS,
+    BootedNode,
+    create_switch,
+    output_of,
+    system_root,
+)
+from tests.deploy.platforms.slurm import run_isolated
+from tests.support.harness import REPO_ROOT
+from tests.support.services.fault_proxy import FaultProxy, Rule
+from tests.support.services.rgw import Rgw
+from tests.support.services.s3_faults import slow_down
+
+pytestmark = pytest.mark.timeout(1200)
+
+DIST_VARIABLE, DISKS_VARIABLE = "CKPTFS_TEST_DIST", "CKPTFS_TEST_DISKS"
+GUIDE = (REPO_ROOT / "docs/mount-with-s3.md").read_text()
+AT_BOOT = re.search(r"## Mount at boot.*?```sh\n(.*?)```", GUIDE, re.S)[1]
+TRAIN = "GLOO_SOCKET_IFNAME=eth0 PYTHONPATH=/opt/libraries /opt/python/bin/python /opt/dcp_step.py /ckpt/run"
+REFUSED_S = Settings().stop_grace_s + 5  # for how long a shutdown finds the store busy
+TROUBLE = re.compile(
+    r"ordering cycle|timed out\.|Killing process|Traceback|may not wait|lost at this"
+)
+# A filesystem whose server is late, and which nothing else orders. Its name needs escapes in that of its unit.
+SHARED = "/shared-fs"
+SHARED_FSTAB = f"/srv {SHARED} none bind,_netdev,nofail,x-systemd.requires=late.service 0 0"
+LATE = "[Service]\nType=oneshot\nExecStart=sleep 5\n"
+
+
+class Site:
+    """Nodes with the package and with credentials for a bucket."""
+
+    def __init__(self, rgw: Rgw, proxy: FaultProxy, stack: contextlib.ExitStack) -> None:
+        self.proxy = proxy
+        self.nodes: list[BootedNode] = []
+        self._rgw, self._stack = rgw, stack
+        self._bucket = rgw.new_bucket()
+        self.durable = f"s3://{self._bucket}/team"
+        self.options = f"--durable {self.durable} --s3-endpoint {proxy.url}"
+
+    def boot(self, count: int) -> list[BootedNode]:
+        shares = {f"/opt/{name}": path for name, path in downloads.python_with_torch().items()}
+        shares["/opt/dcp_step.py"] = Path(__file__).with_name("dcp_step.py")
+        shares["/opt/dist"] = Path(os.environ[DIST_VARIABLE])
+        for number in NUMBERS[:count]:
+            disk = Path(os.environ[DISKS_VARIABLE], f"{self._bucket}-{number}")
+            self.nodes.append(node := BootedNode(number, disk, shares))
+            self._stack.callback(node.close)
+            node.power_on()
+        variables = "".join(
+            f"{name}={value}\n" for name, value in self._rgw.credentials_env().items()
+        )
+        for node in self.nodes:
+            node.wait_for_boot()
+            node.run("dpkg --force-unsafe-io -i /opt/dist/*.deb; mkdir /ckpt")
+            # The unit reads the first file. Logins and, through the drop-in, /etc/fstab read the second.
+            for name in ("etc/ckptfs/environment", "etc/environment"):
+                (node.root / name).write_text(variables)
+            (drop_ins := node.root / "etc/systemd/system/ckpt.mount.d").mkdir()
+            (drop_ins / "keys.conf").write_text("[Mount]\nEnvironmentFile=/etc/environment\n")
+        return self.nodes
+
+    def refuse_uploads(self) -> Rule:
+        writes = ("put_object", "upload_part", "create_multipart_upload")
+        return self.proxy.inject(
+            slow_down(), operation=writes, when=lambda request: "/run/" in request.key, times=None
+        )
+
+    def stored(self, prefix: str) -> set[str]:
+        """Returns the names in a directory of the bucket."""
+        listing = self._rgw.owner.list_objects_v2(Bucket=self._bucket, Prefix=f"team/{prefix}/")
+        return {entry["Key"].rpartition("/")[2] for entry in listing.get("Contents", ())} - {""}
+
+    def train(self, last_step: int) -> None:
+        """Runs one rank on each node. They must resume from *last_step*, and save the next one."""
+        ranks = [
+            node.start(f"{TRAIN} {rank} {len(self.nodes)}") for rank, node in enumerate(self.nodes)
+        ]
+        for rank in ranks:
+            assert f"resumed from step {last_step}." in output_of(rank)
+
+    def shut_down_after_save(self, step: int) -> None:
+        """Saves a step, and shuts all nodes down at once. They must wait for the store."""
+        with self.refuse_uploads():
+            self.train(step - 1)
+            for node in self.nodes:
+                node.begin_reboot()
+            time.sleep(REFUSED_S)
+            assert not self.stored(f"run/step_{step}")
+        for node in self.nodes:
+            node.wait_until_off()
+        shards = {f"__{rank}_0.distcp" for rank in range(len(self.nodes))}
+        assert self.stored(f"run/step_{step}") >= {".metadata", *shards}
+
+
+def boot_again(*nodes: BootedNode) -> None:
+    """Boots nodes whose shutdown must have been clean."""
+    for node in nodes:
+        node.wait_until_off()
+        node.power_on()
+    for node in nodes:
+        node.wait_for_boot()
+        assert not [line for line in node.journal(-1).splitlines() if TROUBLE.search(line)]
+
+
+@pytest.fixture(scope="module")
+def ceph(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rgw]:
+    create_switch()
+    with contextlib.closing(Rgw.start(tmp_path_factory.mktemp("ceph") / "rgw")) as rgw:
+        yield rgw
+
+
+@pytest.fixture
+def site(ceph: Rgw) -> Iterator[Site]:
+    with FaultProxy(ceph.port, host=GATEWAY) as proxy, contextlib.ExitStack() as stack:
+        yield Site(ceph, proxy, stack)
+
+
+def wait_for_mount(*nodes: BootedNode) -> None:
+    for node in nodes:
+        node.run("until ckptfs status /ckpt >/dev/null 2>&1; do sleep 1; done")
+
+
+def test_cluster_of_the_guide_survives_reboots(site: Site) -> None:
+    nodes = site.boot(3)
+    for node in nodes:
+        node.login(
+            AT_BOOT.replace("s3://my-bucket/team", site.durable).replace(
+                "https://s3.example.com", site.proxy.url
+            )
+        )
+    for step, node in enumerate(nodes):
+        with site.refuse_uploads():
+            site.train(step)
+            node.begin_reboot()
+            boot_again(node)
+            wait_for_mount(node)
+            assert not site.stored(f"run/step_{step + 1}")
+            assert "waiting up to" not in node.journal()  # for its own lease
+    for step in (4, 5):
+        site.shut_down_after_save(step)
+        boot_again(*nodes)
+        wait_for_mount(*nodes)
+    site.train(5)
+
+
+def test_cluster_that_was_mounted_by_hand_survives_a_reboot(site: Site) -> None:
+    first, *others = nodes = site.boot(3)
+    create = f"ckptfs mount /ckpt --new-cluster --token-file token {site.options}"
+    join = "ckptfs mount /ckpt --join node-1 --token-file token"
+    first.login(create)
+    for node in others:
+        node.login(f"scp node-1:token .; {join}")
+    for node in nodes:
+        node.login(
+            "cd /ckpt; sleep infinity </dev/null >/dev/null 2>&1 &"
+        )  # it keeps the mount busy
+    site.shut_down_after_save(1)
+    boot_again(*nodes)
+    again = [node.start(f"ssh localhost {create if node is first else join}") for node in nodes]
+    for process in again:
+        output_of(process)
+    site.train(1)
+
+
+@pytest.mark.parametrize("options", ["nofail", "_netdev", "defaults"])
+def test_mount_of_fstab_stores_its_files(site: Site, options: str) -> None:
+    (node,) = site.boot(1)
+    line = f"{site.durable} /ckpt fuse.ckptfs s3_endpoint={site.proxy.url},{options} 0 0"
+    node.run(f"echo '{line}' >> /etc/fstab")
+    node.begin_reboot()
+    boot_again(node)
+    wait_for_mount(node)
+    site.shut_down_after_save(1)
+    boot_again(node)
+    wait_for_mount(node)
+    site.train(1)
+
+
+@pytest.mark.parametrize("user", ["root", "user"])
+def test_mount_of_a_login_stores_its_files(site: Site, user: str) -> None:
+    (node,) = site.boot(1)
+    mount = f"ckptfs mount /ckpt {site.options}"
+    node.run(
+        f"chown {user} /ckpt; loginctl enable-linger user; echo user_allow_other > /etc/fuse.conf"
+    )
+    node.login(mount, user)
+    site.shut_down_after_save(1)
+    boot_again(node)
+    node.login(mount, user)
+    site.train(1)
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["umount /ckpt", "cd /; umount ckpt", "umount -at fuse.ckptfs", "systemctl stop ckpt.mount"],
+)
+def test_umount_waits_for_the_store(site: Site, command: str) -> None:
+    (node,) = site.boot(1)
+    node.login(f"mount -t fuse.ckptfs {site.durable} /ckpt -o s3_endpoint={site.proxy.url},_netdev")
+    with site.refuse_uploads():
+        node.run("mkdir /ckpt/run; echo weights > /ckpt/run/model.bin")
+        umount = node.start(f"{command}; ! findmnt /ckpt")
+        with pytest.raises(subprocess.TimeoutExpired):
+            umount.wait(3)
+    output_of(umount)
+    assert site.stored("run") == {"model.bin"}
+    node.run("while systemctl list-units --all | grep -q ' ckptfs-ckpt-'; do sleep 0.2; done")
+
+
+def test_unit_waits_for_a_store_with_nofail(site: Site) -> None:
+    (node,) = site.boot(1)
+    (node.root / "etc/systemd/system/late.service").write_text(LATE)
+    # the store is the top of that filesystem, so without it, ckptfs would find an empty directory
+    node.run(f"""mkdir {SHARED}; echo '{SHARED_FSTAB}' >> /etc/fstab
+        printf 'durable = "{SHARED}"\n[[rules]]\npath = "run"\npersist = "every 30m"\n' > /etc/ckptfs/ckpt.toml
+        systemctl enable ckptfs@ckpt""")
+    for step in (0, 2):
+        node.begin_reboot()
+        boot_again(node)
+        wait_for_mount(node)
+        site.train(step)
+        site.train(step + 1)
+        assert not (node.root / f"srv/run/step_{step + 2}/.metadata").exists()
+    assert not os.listdir(node.root / SHARED.strip("/"))
+    # the mount outlasts an outage of that filesystem, and its service has no mount namespace
+    node.run(f"umount -l {SHARED}; systemctl start {SHARED}; systemctl is-active ckptfs@ckpt")
+    node.run(f"systemctl stop ckptfs@ckpt {SHARED}; test -e /srv/run/step_4/.metadata")
+
+
+def test_journal_names_the_files_that_a_shutdown_loses(site: Site) -> None:
+    (node,) = site.boot(1)
+    node.login(f"CKPTFS_UMOUNT_DRAIN_S=3 ckptfs mount /ckpt {site.options}")
+    with site.refuse_uploads():
+        node.run(
+            "mkdir /ckpt/run; for number in $(seq 30); do echo weights > /ckpt/run/$number.bin; done"
+        )
+        node.begin_reboot()
+        node.wait_until_off()
+    node.power_on()
+    node.wait_for_boot()
+    lost = re.findall(r"/ckpt: lost at this shutdown: run/(\d+)\.bin", node.journal(-1))
+    assert sorted(map(int, lost)) == list(range(1, 31))
+
+
+def main() -> int:
+    os.environ[DIST_VARIABLE] = str(building.release())
+    system_root()
+    downloads.python_with_torch()
+    with tempfile.TemporaryDirectory() as disks:
+        os.environ[DISKS_VARIABLE] = disks
+        return run_isolated(__file__)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
