@@ -19,6 +19,7 @@ from mount.config.settings import ConfigError, Settings, parse_domains
 from mount.config.spellings import directory_url, trimmed
 from mount.console.output import warn_of_repeats
 from mount.run.life import run_job
+from mount.run.meeting.failed_starts import FailedStarts
 from mount.run.mounting import covering
 from mount.run.node import opening, places, processes
 from mount.run.preparing import OWN_FDS, RunArguments
@@ -123,17 +124,23 @@ def run(
     processes.block_signals(spared=processes.STOPPING)
     if size is not None:
         options = ("--size", size, *options)
-    if over is not None:
-        if mountpoint or any(option.partition("=")[0] == "--durable" for option in options):
-            raise click.UsageError("--over replaces --durable and --mountpoint: remove them")
-        covering.require_directory(over, may_create="--read-only" not in options)
-    given = _with_absolute_paths(options if over is None else ("--over", over, *options))
-    if over is not None:
-        mountpoint = Path(over)
-        options += "--durable", directory_url(os.path.realpath(over))
-    loaded, options = _load_settings(context, options)
+    if over is not None and (
+        mountpoint or any(option.partition("=")[0] == "--durable" for option in options)
+    ):
+        raise click.UsageError("--over replaces --durable and --mountpoint: remove them")
     environ = allocation.own_variables(os.environ)
-    settings, step = loaded.settings, find_step(environ, socket.gethostname(), nodes, node_rank)
+    step = find_step(environ, socket.gethostname(), nodes, node_rank)
+    covered = "" if over is None else directory_url(os.path.realpath(over))
+    # a directory or a configuration file may be missing on this node only
+    with FailedStarts(step, None, covered).told():
+        if over is not None:
+            covering.require_directory(over, may_create="--read-only" not in options)
+        given = _with_absolute_paths(options if over is None else ("--over", over, *options))
+        if over is not None:
+            mountpoint = Path(over)
+            options += "--durable", covered
+        loaded, options = _load_settings(context, options)
+    settings = loaded.settings
     if (nodes or 1) > 1 and not settings.durable:
         raise click.UsageError("--nodes needs --durable: the nodes meet in the store")
     if restart_follows and not settings.durable:
@@ -141,7 +148,8 @@ def run(
             "--restart-follows needs --over or --durable: the next start finds the files by their store"
         )
     _require_same_name(settings, mountpoint)
-    _require_writable(settings)
+    with FailedStarts(step, settings).told():
+        _require_writable(settings)
     arguments = RunArguments(
         command=command,
         loaded=loaded,

@@ -26,6 +26,7 @@ from mount.run.leaving.departure import EndOptions, JobDeparture
 from mount.run.leaving.other_commands import await_other_commands, tell_of_end
 from mount.run.leaving.restart_follows import RestartRule
 from mount.run.leftovers import leftovers
+from mount.run.meeting.failed_starts import FailedStarts
 from mount.run.meeting.venues import meet
 from mount.run.mounting import fallback
 from mount.run.mounting.job_mount import JobMount
@@ -49,6 +50,12 @@ from mount.run.uploading import drain
 
 def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
     """Does a node's part in a job, and returns the exit status. *group*: its tasks, if it has several."""
+    failures = FailedStarts(arguments.step, arguments.loaded.settings)
+    with failures.told():
+        return _run_phases(arguments, group, failures)
+
+
+def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: FailedStarts) -> int:
     step, view, run, obstacle = prepare_process(arguments, has_tasks=group is not None)
     settings = arguments.loaded.settings
     kills, preloads = arguments.kill_on_bad_exit, arguments.preloads
@@ -57,6 +64,7 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
     if group is not None:
         group.listen()
     mount = prepare_mount(arguments, step, view, run)
+    failures.use_store(mount.store)
     directory = view.covered or mount.path
     options = EndOptions(directory, arguments.restart_follows, kills)
     if obstacle and mount.claim is None:  # nodes that only read do not meet
@@ -81,7 +89,9 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
             mount.store,
             lambda: not mount.is_always_cluster and had_cluster(mount.store),
             lambda: entry is not None and entry.runs_bare(),
+            failures.look,
         )
+        failures.leave_to(lambda: not meeting.outage_s)
 
         # 2. Claim the directory, or join the step that has it, or run without a mount.
         if entry is not None:
@@ -96,6 +106,7 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
                 presence.enter(Phase.BARE)
             if action in (Action.BARE, Action.FALL_BACK):
                 starting.close()
+                failures.leave_to(lambda: True)
                 obstacle = entry.survey.obstacle * meeting.is_first
                 has_others = group is not None or len(meeting.nodes) > 1
                 session = meeting.session * (kills and has_others)
@@ -118,6 +129,7 @@ def run_job(arguments: RunArguments, group: TaskGroup | None) -> int:
         opening.release()
         relay = Relay(run, _kept_log(mount, step), is_first=meeting.is_first)
         starting.close()
+        failures.leave_to(lambda: True)
 
         # 4. Run the command, and serve the other nodes until theirs have ended too.
         tasks = TaskCommands(group, mount, view, team, options) if group else None

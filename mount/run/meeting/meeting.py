@@ -88,12 +88,18 @@ def listed(noun: str, items: Sequence[object]) -> str:
 class Meeting:
     """One node's view of a step whose nodes have all arrived. *hellos*: by rank.
 
-    *running*: the session that has admitted this node after its start.
+    *running*: the session that has admitted this node after its start. *look*: see `gather`.
     """
 
     def __init__(
-        self, board: Board, step: JobStep, hellos: list[re.Match[str]], running: str = ""
+        self,
+        board: Board,
+        step: JobStep,
+        hellos: list[re.Match[str]],
+        running: str = "",
+        look: Callable[[], None] = lambda: None,
     ) -> None:
+        self._look = look
         self._board = board
         self._session = running or hellos[0]["nonce"]
         self._refreshing = threading.RLock()
@@ -146,6 +152,7 @@ class Meeting:
         """Makes one turn of a wait in the start. Raises CkptfsError after a signal, or if the board keeps refusing."""
         if self.outage_s > REFUSED_S and not is_outage(self._error, self.outage_s):
             raise _cannot_meet(self._board, self._error)
+        self._look()
         notice.update(f"the store ({self._error})" if self.outage_s else whom)
         pause_start(seconds)
         self.refresh()
@@ -305,8 +312,9 @@ def _remove(board: Board, names: Iterable[str]) -> None:
 class _Arrival:
     """This node's wait for the others at one board."""
 
-    def __init__(self, board: Board, step: JobStep) -> None:
+    def __init__(self, board: Board, step: JobStep, look: Callable[[], None]) -> None:
         self._board = board
+        self._look = look
         nonce = secrets.token_hex(8)
         self._late_node = unique_name(step.node, nonce)
         self._step = step = step._replace(node=self._late_node) if step.elastic_nodes else step
@@ -350,7 +358,7 @@ class _Arrival:
                 self._board.write(
                     f"running.{hellos[0]['nonce']}.{self._step.key}.{self._host or _ANY}"
                 )
-        return Meeting(self._board, self._step, hellos)
+        return Meeting(self._board, self._step, hellos, look=self._look)
 
     def _requests(self) -> list[str]:
         return [f"late.{session}.{self._late_node}" for session in self._asked]
@@ -438,18 +446,21 @@ def gather(
     *,
     may_be_late: bool = False,
     has_begun: Callable[[], bool] | None = None,
+    look: Callable[[], None] = lambda: None,
 ) -> Meeting | None:
     """Waits for all nodes at the first board, and soon also at the second. Raises CkptfsError.
 
     Returns None if the step `may_be_alone`, and no other node comes. *may_be_late*: wait longer for that.
     Also returns None if the job *has_begun* without a mount, so that no node admits this one.
+    *look*: raises if a wait is in vain, here and in the later waits of the start.
     """
-    arrivals = [_Arrival(board, step) for board in boards]
+    arrivals = [_Arrival(board, step, look) for board in boards]
     main, notice, began_s = arrivals[0], WaitNotice(FIRST_NOTICE_S), time.monotonic()
     patience_s = ALONE_S if step.may_be_alone and not may_be_late else GATHER_S
     may_be_alone, alone, refused = step.may_be_alone, Stopwatch(), Stopwatch()
     try:
         for pause_s in pauses(math.inf):
+            look()
             waited_s = time.monotonic() - began_s
             for arrival in arrivals if waited_s > SECOND_BOARD_S else [main]:
                 if (meeting := arrival.poll()) is not None:

@@ -20,11 +20,12 @@ def meet(
     store: ObjectStore | None,
     had_cluster: Callable[[], bool],
     runs_bare: Callable[[], bool],
+    look: Callable[[], None],
 ) -> Meeting:
     """Waits for the other nodes, if there are any. Raises CkptfsError.
 
     *store*: if the job writes to it. *had_cluster*: tells whether several nodes have used it before.
-    *runs_bare*: tells whether other nodes of this job run without a mount.
+    *runs_bare*: tells whether other nodes of this job run without a mount. *look*: see `gather`.
     """
     boards = [board_in_store(store, settings.store_directory)] if store else []
     # The nodes of a Slurm step need no common store. But tasks with a store each must not mix them.
@@ -37,7 +38,8 @@ def meet(
     may_be_late = step.may_be_alone and (is_pod or had_cluster())
     # elsewhere, the other nodes may still be in the script's previous command
     has_begun = runs_bare if step.takes_latecomers and (is_pod or step.elastic_nodes) else None
-    if (meeting := gather(step, boards, may_be_late=may_be_late, has_begun=has_begun)) is not None:
+    meeting = gather(step, boards, may_be_late=may_be_late, has_begun=has_begun, look=look)
+    if meeting is not None:
         return meeting
     if runs_bare():
         return _meet_alone()
