@@ -294,9 +294,12 @@ def check_stores(given: Settings | None, mountpoint: str | None) -> list[DoctorF
 
 def check_logout() -> list[DoctorFinding]:
     """Warns if a logout deletes the files of this user's mounts."""
-    if not logind.deletes_at_logout(run_dir.base_dir(), os.getuid()):
-        return []
-    return [warn("logout", logind.CAUSE, logind.REMEDY)]
+    uid = namespaces.true_identity().uid
+    if logind.deletes_at_logout(run_dir.base_dir(uid), uid):
+        return [warn("logout", logind.CAUSE, logind.REMEDY)]
+    if logind.is_hidden(run_dir.base_dir(uid), uid):
+        return [warn("logout", logind.HIDDEN, logind.HIDDEN_REMEDY)]
+    return []
 
 
 CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (

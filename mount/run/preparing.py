@@ -22,7 +22,7 @@ from mount.run.node.namespace_view import JobView
 from mount.run.scheduler import allocation
 from mount.run.scheduler.step import JobStep
 from mount.system import logind, namespaces
-from mount.system.run_dir import RunDir
+from mount.system.run_dir import RunDir, base_dir
 
 OWN_FDS = "/proc/self/fd/"
 
@@ -85,8 +85,6 @@ def prepare_process(
 def prepare_mount(arguments: RunArguments, step: JobStep, view: JobView, run: RunDir) -> JobMount:
     """Chooses the mountpoint and opens the store. Mounts nothing yet. Raises CkptfsError, OSError."""
     settings = arguments.loaded.settings
-    if step.rank == 0 and logind.deletes_at_logout(run.path, os.getuid()):
-        opening.warn([f"{logind.CAUSE}, also during a job; {logind.REMEDY}"])
     if view.covered is not None:
         # a suspended job may have its mount there, which answers no lstat
         path = Path(os.path.realpath(run.hidden_mountpoint.parent), run.hidden_mountpoint.name)
@@ -114,6 +112,11 @@ def _warnings(loaded: loader.LoadedSettings) -> list[str]:
     warnings = list(loaded.warnings)
     if not loaded.settings.durable:
         warnings.append("all files are erased when the command ends; to keep them, pass --durable")
+    uid = namespaces.true_identity().uid
+    if logind.deletes_at_logout(base_dir(uid), uid):
+        warnings.append(f"{logind.CAUSE}, also during a job; {logind.REMEDY}")
+    elif logind.is_hidden(base_dir(uid), uid):
+        warnings.append(f"{logind.HIDDEN}; {logind.HIDDEN_REMEDY}")
     return warnings
 
 

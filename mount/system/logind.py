@@ -7,14 +7,22 @@ its node is. Root, system users and lingering users are exempt.
 from __future__ import annotations
 
 import contextlib
+import os
 import pwd
 import re
 from pathlib import Path
+
+from mount.system import namespaces
 
 SHARED_MEMORY = Path("/dev/shm")
 MAX_SYSTEM_UID = 999
 CAUSE = "systemd-logind deletes your files in /dev/shm when your last login on this machine ends (RemoveIPC)"
 REMEDY = "run `loginctl enable-linger` on each node, or set CKPTFS_RUN_DIR to a directory on another tmpfs"
+HIDDEN = (
+    "in this container, ckptfs cannot check whether systemd-logind deletes your files in /dev/shm at a logout "
+    "(RemoveIPC)"
+)
+HIDDEN_REMEDY = "run `ckptfs doctor` on the node outside of the container"
 _DIRECTORIES = ("usr/lib", "usr/local/lib", "run", "etc")  # a later one overrides an earlier one
 _FALSE = ("0", "no", "n", "false", "f", "off")
 
@@ -35,6 +43,17 @@ def deletes_at_logout(path: Path, uid: int, root: Path = Path("/")) -> bool:
         return _is_enabled(root)
     except OSError:
         return False  # a warning must not prevent a mount
+
+
+def is_hidden(path: Path, uid: int, root: Path = Path("/")) -> bool:
+    """Returns whether a container hides the answer of `deletes_at_logout`. Call it outside of a job's namespaces.
+
+    Enroot and Apptainer share the host's /dev/shm, but not its /run. Docker and Kubernetes share neither.
+    """
+    if not may_delete(path, uid) or os.path.isdir(root / "run/systemd/system"):
+        return False
+    sees_host = _read(root / "proc/1/comm") == "systemd\n"
+    return sees_host or namespaces.has_one_user() or os.path.isdir(root / ".singularity.d")
 
 
 def _is_enabled(root: Path) -> bool:

@@ -2,6 +2,8 @@
 
 All cgroups from this process up to the root count: the kernel charges tmpfs pages to the cgroup of the process that
 touches them first, and kills processes of a cgroup that reaches its limit. Standard library only.
+
+Only memory that belongs to CPUs counts. On GH200 and GB200, the kernel adds that of the GPUs to /proc/meminfo.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ USAGES = ("memory.current", "memory.usage_in_bytes")
 # Caches that the kernel can free, without tmpfs. In version 1, only "total_" includes the cgroups below.
 RECLAIMABLE = ("active_file", "inactive_file", "slab_reclaimable")
 SEARCH_S = 2.0
+NUMA = "/sys/devices/system/node"
+_AVAILABLE_ON_NODE = ("MemFree", "Active(file)", "Inactive(file)", "KReclaimable")
 _TOTAL_AND_AVAILABLE = re.compile(r"Mem(?:Total|Available): +(\d+)")
 
 
@@ -181,17 +185,41 @@ def separate_limits(cgroup: Cgroup, own: Cgroup) -> list[CgroupLimit] | None:
     return [limit for limit in found if limit is not None and limit.limit_bytes < total_bytes]
 
 
+def _numa_nodes(kind: str) -> set[int]:
+    """Reads a list such as "0-1,8"."""
+    spans = re.findall(r"(\d+)(?:-(\d+))?", _read(f"{NUMA}/{kind}"))
+    return {node for first, last in spans for node in range(int(first), int(last or first) + 1)}
+
+
+def _numa_bytes(nodes: set[int], *names: str) -> int:
+    """Returns the sum of some sizes of some NUMA nodes."""
+    text = "".join(_read(f"{NUMA}/node{node}/meminfo") for node in nodes)
+    return sum(int(kib) << 10 for name, kib in re.findall(r"(\S+): +(\d+)", text) if name in names)
+
+
+def _of_cpus(total_bytes: int, available_bytes: int) -> list[int]:
+    """Takes the NUMA nodes without CPUs out of these two sizes of /proc/meminfo."""
+    with_cpus = _numa_nodes("has_cpu")
+    others = _numa_nodes("has_memory") - with_cpus
+    # lxcfs shows only a container's share in /proc/meminfo
+    if others and 0 < (cpu_bytes := _numa_bytes(with_cpus, "MemTotal")) < total_bytes:
+        return [cpu_bytes, max(0, available_bytes - _numa_bytes(others, *_AVAILABLE_ON_NODE))]
+    return [total_bytes, available_bytes]
+
+
 def meminfo() -> dict[str, int]:
-    """Reads /proc/meminfo. Sizes are in bytes."""
-    return {
+    """Reads /proc/meminfo. Sizes are in bytes. MemTotal and MemAvailable are those of `total_and_available`."""
+    sizes = {
         name: number * (1 if name.startswith("HugePages_") else 1024)
         for name, number in _read_numbers("/proc/meminfo").items()
     }
+    return sizes | dict(zip(("MemTotal", "MemAvailable"), total_and_available(), strict=False))
 
 
 def total_and_available() -> list[int]:
-    """Returns these two sizes of `meminfo` in a fraction of its time; nothing without /proc."""
-    return [int(kib) << 10 for kib in _TOTAL_AND_AVAILABLE.findall(_read("/proc/meminfo"))]
+    """Returns these two sizes of the CPUs' memory in a fraction of the time of `meminfo`; nothing without /proc."""
+    sizes = [int(kib) << 10 for kib in _TOTAL_AND_AVAILABLE.findall(_read("/proc/meminfo"))]
+    return _of_cpus(*sizes) if len(sizes) == 2 else sizes
 
 
 def memory_limit_bytes() -> int:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from mount.system import mounts, namespaces
+from mount.system import mounts, namespaces, nvidia
 
 
 class JobView:
@@ -39,6 +39,7 @@ class JobView:
             need = f"{self.covered}: unlike another --mountpoint, the store itself needs a user namespace"
         elif identity == self._identity or namespaces.try_entering() is not None:
             return  # a mapped root can also mount where it is
+        nvidia.load_driver()
         try:
             namespaces.enter(identity)
         except namespaces.NamespaceRefused as error:
