@@ -12,7 +12,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, StoreRefused, TransferDamaged
+from fs.storage.base import (
+    KeyTaken,
+    ObjectChanged,
+    ObjectMissing,
+    StoreError,
+    StoreRefused,
+    TransferDamaged,
+)
 from fs.storage.options import S3Options
 from fs.storage.s3 import boto3_client, credentials
 from fs.storage.s3.store import S3Store
@@ -152,6 +159,16 @@ def test_code_of_an_error_counts_and_not_its_status(server, store, operation, st
     with pytest.raises(StoreError, match=code) as caught:
         store._client.call(operation, "file", **parameters[operation])
     assert type(caught.value) is kind
+
+
+def test_404_for_if_match_means_that_the_key_has_changed(server, store):
+    """Another program has deleted the object between the HEAD and the PUT."""
+    server.replies = [HEAD, error(404, "NoSuchKey")]
+    with pytest.raises(KeyTaken):
+        store.put("file", b"x", {}, expect="e")
+    assert [headers["If-Match"] for method, _, headers in server.requests if method == "PUT"] == [
+        '"e"'
+    ]
 
 
 @pytest.mark.parametrize("body", [b"<CopyObjectResult><ETag>e</ET", b"   ", b""])

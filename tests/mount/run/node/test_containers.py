@@ -112,6 +112,12 @@ def test_mapped_root_is_the_same_user(account):
     assert (account.store / "last.pt").read_text() == "x\nx\n"
 
 
+def test_job_in_a_container_cannot_check_logouts(account):
+    starts = [f"{container} {RUN} --over . -- true 2>&1" for container in ("", MAPPED_ROOT)]
+    line = "; ".join(f"{start} | grep -c 'cannot check .*RemoveIPC' || true" for start in starts)
+    assert account.run(line).split() == ["0", "1"]
+
+
 def test_commands_work_in_a_container_at_another_path(account):
     job = f"""mkdir ../mnt/run; mount --bind ../mnt/run ../other; cd ../other; {SAVE}
         ckptfs config show . > /dev/null; ckptfs umount . 2>&1 | grep -q 'a bind mount'
