@@ -155,6 +155,9 @@ class StoreActivity(Protocol):
     async def follows(self, stored: StoredObject) -> bool:
         """Returns whether the mount takes over that another program has changed or deleted an object."""
 
+    async def look_up(self, inos: Sequence[int]) -> None:
+        """Finds out which nodes still have files."""
+
     def refusals(self) -> int:
         """Returns how many requests the store has refused so far."""
 
@@ -186,6 +189,8 @@ class ObjectCheck:
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
             batch = wanted[start : start + OBJECTS_AT_ONCE]
             answers = await run_in_thread(find_changed, self._store, batch, abandon_on_cancel=True)
+            if answers:  # a record must stay if all nodes have evicted its file
+                await self._activity.look_up([one.ino for one in batch if one.key in answers])
             for found in reversed(batch):  # the files of a directory before itself
                 await self._evaluate(found, answers.get(found.key), checked)
         return checked
@@ -196,6 +201,7 @@ class ObjectCheck:
         """Adds an answer of `find_changed` to *checked*, and uploads the object again if it is missing."""
         if answer is None:
             self._lost.pop(found.key, None)
+            self._outdated.pop(found.key, None)
         elif self._objects.get(found.key) != found or self._activity.is_changing(found.key):
             return  # the file changed during the request
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
@@ -256,6 +262,22 @@ class ObjectCheck:
     def lost(self, keys: Iterable[str]) -> list[str]:
         """Returns those of *keys* that neither the object store nor any node has."""
         return sorted(self._lost.keys() & set(keys))
+
+    def lacks(self, stored: StoredObject) -> bool:
+        """Returns whether a check has shown that the store lacks an object, which nevertheless keeps its record."""
+        checked = self._lost.get(stored.key) or self._outdated.get(stored.key)
+        return checked is not None and (checked.ino, checked.etag) == (stored.ino, stored.etag)
+
+    def lacking(self, path: str = "") -> list[StoredObject]:
+        """Returns all such objects at or below a key."""
+        below = f"{path}/".lstrip("/")
+        keys = (key for key in self._lost | self._outdated if f"{key}/".startswith(below))
+        return list(filter(self.lacks, filter(None, map(self._objects.get, keys))))
+
+    @property
+    def has_missed(self) -> bool:
+        """Whether a check has found that the store lacks an object."""
+        return bool(self.requeued or self._lost or self._outdated)
 
     # eviction
 

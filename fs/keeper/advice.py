@@ -1,4 +1,4 @@
-"""Finds rules that apply to no checkpoint, and saves that do not count as complete."""
+"""Finds rules that apply to no checkpoint, and saves that are damaged or do not count as complete."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from fs.checkpoints.aside import original_key
 from fs.checkpoints.names import has_temporary, is_best
 from fs.checkpoints.records import SavedFile, too_many_files
 from fs.keeper.book import KeptSeries, SeriesBook, directory_of
+from fs.keeper.damaged_saves import damaged_saves
 from fs.keeper.site import Names
 from fs.metadata.paths import paths_above
 from fs.policy.rules import PersistMode, RetainMode, is_commit
@@ -91,7 +92,8 @@ class Advice:
                     "unless the first save still runs, name the file that the job writes last in each save"
                 )
                 found.insert(0, (each.record.homes[0], text))
-        return found[:MAX_WARNINGS]
+        damaged = damaged_saves(self._book, self._names)
+        return [(save.directory, save.warning()) for save in damaged] + found[:MAX_WARNINGS]
 
     def _unmatched_commit(self, series: KeptSeries) -> str:
         """Returns the `commit` of a series if its job seems to have finished a save, and no file has that name."""

@@ -16,6 +16,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from fs.checkpoints.judge import FileVerdict
@@ -66,6 +67,30 @@ class SeriesPlace(NamedTuple):
     @property
     def label(self) -> str:
         return "" if self.group is None else self.group.label
+
+
+class DamagedSave(msgspec.Struct, frozen=True):
+    """A checkpoint of which the store has only a part (fs.keeper.damaged_saves).
+
+    *files*: the first that are present, beginning with the version *largest*. Like the *missing* ones, they are
+    relative to *directory*.
+    """
+
+    directory: str
+    directory_ino: InodeNumber
+    files: tuple[str, ...]
+    missing: tuple[str, ...]
+    largest: VersionId
+    saved_ns: int
+
+    def lack(self) -> str:
+        return f"the store lacks {self.missing[0]}" + " and more" * (len(self.missing) > 1)
+
+    def warning(self) -> str:
+        return (
+            f"a checkpoint is damaged: {self.lack()}, which was saved with {self.files[0]}; "
+            "copy the missing file into this directory, or delete this checkpoint and resume from an earlier one"
+        )
 
 
 class Signal:
@@ -120,6 +145,7 @@ class KeptSeries:
         default_factory=set
     )  # of an earlier run, or replaced by a cut
     is_loaded: bool = False  # its manifest is known
+    is_checked: bool = False  # its manifest was compared with the store
     delayed_undo: RefusalReport | None = None  # while its recovery waits for a process
     awaits_parent: bool = False  # its recovery waits for a job that goes on, so no first look does
     awaits_store: bool = False  # its recovery waits for the last requests of a dead publisher
@@ -177,6 +203,9 @@ class SeriesBook:
         self.notes = KeeperNotes()
         self.torn: set[VersionId] = set()  # weights of undone saves that no program can load
         self.noted: dict[InodeNumber, bool] = {}
+        self.checks_manifests = False  # fs.integrity.checkpoint_check runs, and fills `damaged`
+        self.unchecked: set[KeptSeries] = set()  # they wait for that
+        self.damaged: dict[str, DamagedSave] = {}  # by series
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records
@@ -195,6 +224,7 @@ class SeriesBook:
         self.is_open = self.has_followed = False
         for table in (self.series, self.noted, self.torn, self._kept, self._watching):
             table.clear()
+        self.unchecked, self.damaged = set(), {}
         self.writers.take_over(KnownWriters())
 
     # names

@@ -31,6 +31,7 @@ from fs.keeper.begun_saves import note_begun_save
 from fs.keeper.book import KeptSeries, SeriesBook
 from fs.keeper.commit_files import CommitFiles
 from fs.keeper.companions import Companions
+from fs.keeper.damaged_saves import without_damaged
 from fs.keeper.deaths import Deaths
 from fs.keeper.habits import Habits
 from fs.keeper.journal import MAX_WRITES
@@ -279,6 +280,7 @@ class Reviewer:
     async def _choose_targets(self, series: KeptSeries) -> None:
         history, store, record = series.history, self._store, series.record
         candidates = list(map(self.available, history.candidates()))
+        candidates = without_damaged(self._book, self._names, series, candidates, self.is_stored)
         is_new = bool(candidates) and candidates[0] not in (record.ram.safe, record.store.safe)
         series.late_part = None
         if is_new and store is not None:

@@ -96,7 +96,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
             if not show_directory(mountpoint, as_json=as_json):
                 raise
             return 0
-        report = report_of(run, StatusRequest(os.fsencode(relative)))
+        report = report_of(run, StatusRequest(os.fsencode(relative), confirms=True))
         is_mounted, found = report["state"] == "mounted", None
         if relative and is_mounted and "error" not in report:
             found = _examine_run(mountpoint, has_store=bool(report.get("durable")))
@@ -110,7 +110,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
             os._exit(0)  # Python would wait for its reads
         return 0 if is_mounted else EXIT_NO_MOUNT
     runs, others = run_dir.all_mounts()
-    reports = [report_of(run) for run in runs]
+    reports = [report_of(run, StatusRequest(confirms=True)) for run in runs]
     if as_json:
         print_json({"mounts": reports, "of_others": others})
         return 0
@@ -348,6 +348,12 @@ def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
     if durable["skipped_files"]:
         skipped = skipped_text(durable["skipped_files"], durable["skipped_bytes"])
     summary = f"every {'other ' if skipped else ''}closed file is uploaded"
+    missing = ""
+    if missing_files := durable.get("missing_files"):
+        files = count_text(missing_files, "file", "is")
+        summary = missing = (
+            f"another program has deleted or replaced objects: {files} no longer durable"
+        )
     if not durable.get("is_known", True):
         summary = "cannot tell now whether all files are uploaded"
     if durable.get("read_only"):
@@ -363,6 +369,8 @@ def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
         if sent_bytes := durable.get("sent_bytes"):
             summary += f" ({size_text(sent_bytes)} sent)"
     yield f"store {durable['tier']}: {summary}", ""
+    if missing not in summary:
+        yield missing, ""
     if open_files := durable.get("open_files") or bool(durable.get("open_bytes")):
         size = (
             f" ({size_text(durable['open_bytes'])} on this node)"

@@ -27,20 +27,21 @@ import trio
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.options import CacheOwner
 from fs.errors import FsError
+from fs.integrity.checkpoint_check import CONFIRM_S
 from fs.metadata.paths import ObjectKeys
 from fs.storage.object_metadata import name_of_part
 from fs.threads import in_slices
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 from fs.upload.durability import DURABLE, LOCAL, REMOTE, WRITING
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
 from mount.node.store_opens import StoreOpens
 from mount.node.uploads import Uploads
-from mount.protocol.answers import FileReport
+from mount.protocol.answers import ConfirmAnswer, FileReport
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.permissions import MOUNT_OWNER
-from mount.protocol.requests import FsyncRequest, PersistRequest, StatesRequest
+from mount.protocol.requests import ConfirmRequest, FsyncRequest, PersistRequest, StatesRequest
 
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember
@@ -74,6 +75,7 @@ class Copies(CacheOwner):
         self._publishing = None if cluster is None else cluster.publishing
         self._coordinator = coordinator
         self._fsyncs = trio.CapacityLimiter(FSYNCS_AT_ONCE)
+        self._doubts_records = False  # the publishing node has missed objects in the store
 
     # for users
 
@@ -84,6 +86,8 @@ class Copies(CacheOwner):
         is_unreadable = self._cache is not None and self._cache.scrubber.is_lost_from_disk(attr)
         if is_unreadable and not self._is_stored(attr) and not self.is_remote(attr.ino):
             return LOST
+        if self.is_missing(attr) and not self._core.open_files.has_writers(attr.ino):
+            return self._state_without_object(attr)
         if self._cluster is None and self._uploads is not None:
             return self._uploads.durability.state_of(attr)
         if self._core.only_reads_store:
@@ -104,6 +108,19 @@ class Copies(CacheOwner):
         if not attr.size or self.replication_of(attr.ino).is_replicated:
             return REPLICATED
         return LOCAL if attr.cached else REMOTE
+
+    def is_missing(self, attr: Attr) -> bool:
+        """Returns whether this node publishes, and has found that the store lacks a file that has a record."""
+        check = None if self._uploads is None else self._uploads.object_check
+        if check is None or not check.has_missed or not self._coordinator.is_publisher:
+            return False
+        objects = [one for one in self._core.objects.of(attr.ino) if one.has_contents_of(attr)]
+        return bool(objects) and all(map(check.lacks, objects))
+
+    def _state_without_object(self, attr: Attr) -> str:
+        if attr.cached:
+            return LOCAL
+        return REMOTE if self.is_remote(attr.ino) else LOST
 
     def state_in_directory(self, attr: Attr) -> str:
         """Returns the state of a regular file; "durable" or "remote" only if the store has it under its names."""
@@ -200,12 +217,34 @@ class Copies(CacheOwner):
                 samples.update(dict.fromkeys(locations.copies(record), record))
         await self._cluster.roll_call.call(samples)
 
+    async def confirm_checkpoints(self, path: bytes) -> ConfirmAnswer:
+        """Lets the publishing node ask a bucket for the newest checkpoints at or below a path."""
+        if self._uploads is None or not self._uploads.checkpoint_check.is_bucket:
+            return ConfirmAnswer()
+        answer = None
+        if self._cluster is None or not self._cluster.names.lacks_etcd:
+            with trio.move_on_after(CONFIRM_S + 1), contextlib.suppress(CommandError):
+                answer = await self._coordinator.ask(ConfirmRequest(path))
+        if answer is None:
+            return ConfirmAnswer(timed_out=True)
+        self._doubts_records = answer.has_missed
+        return answer
+
     async def add_upload_states(self, reports: list[FileReport]) -> None:
-        """Asks the publishing node about files that are not durable. Without an answer, their state stays "local"."""
+        """Adds what only the publishing node knows. Without an answer, the state of an upload stays "local"."""
         if self._cluster is None or self._coordinator.is_publisher:
+            for report in reports:
+                if (
+                    attr := report.durable and self._core.index.attr(report.ino)
+                ) and self.is_missing(attr):
+                    self._report_not_durable(report, "")
             return
         inodes = self._cluster.names.metadata.inodes
-        waiting = {inodes.ino(each.ino): each for each in reports if each.store == LOCAL}
+        doubted = (LOCAL, DURABLE) if self._doubts_records else (LOCAL,)
+        waiting: dict[InodeNumber, list[FileReport]] = {}
+        for report in reports:
+            if report.store in doubted:
+                waiting.setdefault(inodes.ino(report.ino), []).append(report)
         numbers = list(waiting)
         with trio.move_on_after(STATES_S), contextlib.suppress(CommandError):
             for start in range(0, len(numbers), STATES_AT_ONCE):
@@ -213,8 +252,21 @@ class Copies(CacheOwner):
                 if (answer := await self._coordinator.ask(request, user=MOUNT_OWNER)) is None:
                     return
                 for number, (store, since_ns) in answer.states.items():
-                    if store != DURABLE:  # that node may mean another version, or another name
-                        waiting[number].store, waiting[number].since_ns = store, since_ns
+                    for report in waiting[number]:
+                        if answer.missing.get(number) == report.generation:
+                            self._report_not_durable(report, "")
+                        elif (
+                            store != DURABLE
+                        ):  # that node may mean another version, or another name
+                            self._report_not_durable(report, store)
+                            report.since_ns = since_ns
+
+    def _report_not_durable(self, report: FileReport, store: str) -> None:
+        if report.durable and (attr := self._core.index.attr(report.ino)) is not None:
+            report.state = self._state_without_object(attr)
+            if report.state == LOST and report.copies is not None:
+                report.copies = 0
+        report.durable, report.store = False, store
 
     # for the cache
 

@@ -222,6 +222,8 @@ class Node:
         """Starts background tasks. Raises CkptfsError if the mount cannot serve."""
         if self.historian is not None:
             nursery.start_soon(self.historian.run)
+        if self.uploads is not None:
+            nursery.start_soon(self.uploads.checkpoint_check.run)
         if self.cluster is not None:
             await self.cluster.start(nursery, self.keeping.delay_mount)
         elif self.cache is not None:

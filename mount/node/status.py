@@ -67,6 +67,7 @@ class UploadStatus(TypedDict):
     awaits_store: bool
     missing_ram_bytes: int
     open_files: int
+    missing_files: int
 
 
 def _awaits_store(node: Node) -> bool:
@@ -109,6 +110,7 @@ def upload_status(node: Node, prefix: str = "") -> UploadStatus:
         "awaits_store": _awaits_store(node),
         "missing_ram_bytes": node.core.open_files.pins.given_up_bytes,
         "open_files": len(uploads.publisher.outputs.open_keys()) if uploads else 0,
+        "missing_files": len(uploads.object_check.lacking()) if uploads else 0,
     }
 
 

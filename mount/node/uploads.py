@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
+from collections.abc import Sequence
 
 import trio
 
 from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.errors import CkptfsError
+from fs.integrity.checkpoint_check import CheckpointCheck
 from fs.integrity.object_check import ObjectCheck
 from fs.metadata.object_table import StoredObject
 from fs.posix.names import KeyChecks
@@ -47,6 +49,7 @@ class Uploads:
         assert store is not None
         assert claim is not None
         self._core = core
+        self._locations = cycles.locations.stand_in() if in_cluster else None
         self._drains = 0
         self.arrivals: Arrivals | None = None  # they need the vfs, which is built later
         self.metered_store = store
@@ -102,6 +105,9 @@ class Uploads:
             self.transfer,
             cycles.object_records.stand_in() if in_cluster else self.own_records,
             self,
+        )
+        self.checkpoint_check = CheckpointCheck(
+            self.transfer, self.object_check, self.publisher.safe, self.schedule.book, core.tree
         )
 
     # a single mount
@@ -180,6 +186,10 @@ class Uploads:
         version = self._core.index.version_id(stored.ino, stored.version)
         is_saved = self.schedule.place(stored.key)[1] is not None or has_weights_suffix(stored.key)
         return not (is_saved or self.schedule.book.is_kept(version))
+
+    async def look_up(self, inos: Sequence[int]) -> None:
+        if self._locations is not None:
+            await self._locations.look_up(inos)
 
     def refusals(self) -> int:
         return self.metered_store.refusals

@@ -24,7 +24,7 @@ class FileReport(msgspec.Struct):
     since_ns: time of its oldest change that is not durable; 0 if there is none
     durable: whether the object store has the current version
     store: "durable", or the state of its upload: "local" (waiting), "uploading", "held", "skipped"; "" without an
-        object store
+        object store, or if that has lost the file and will not get it again
     replicas: number of other live nodes that have all of it in memory; None without a cluster
     disk_bytes: its size on the local disk; *memory_bytes* is then 0
     copies: number of nodes that keep it and answer; a reader's cache is no second one. None without a cluster
@@ -133,6 +133,15 @@ class DoubtedFile(msgspec.Struct):
     reason: str
 
 
+class DamageReport(msgspec.Struct):
+    """A checkpoint in the directory *key* of which the store has only a part. *paths*: its largest present files."""
+
+    key: str
+    paths: list[str]
+    reason: str
+    warning: str
+
+
 class RunningUpload(msgspec.Struct):
     """The upload of one object."""
 
@@ -209,6 +218,22 @@ class NodesAnswer(StatusAnswer):
     """The members of a cluster. *unsaved*: the first files that are on fewer nodes than configured."""
 
     unsaved: list[UnsavedReport] = []
+
+
+class ConfirmAnswer(Answer):
+    """The result of a check of the store.
+
+    timed_out: the store or the elected node has not answered
+    has_missed: the store has lacked objects, so only the publishing node knows which files are durable
+    """
+
+    timed_out: bool = False
+    has_missed: bool = False
+    damaged: list[DamageReport] = []
+
+    def warnings(self) -> list[str]:
+        silent = "the store has not confirmed that it still has the files that count as durable; ask again"
+        return [report.warning for report in self.damaged] + [silent] * self.timed_out
 
 
 class LsAnswer(Answer):
@@ -431,9 +456,13 @@ class AcceptAnswer(Answer):
 
 
 class StatesAnswer(Answer):
-    """`store` and `since_ns` of a `FileReport`, by inode number."""
+    """`store` and `since_ns` of a `FileReport`, by inode number.
+
+    *missing*: the files whose objects the store has lost and will not get again, with their versions.
+    """
 
     states: dict[InodeNumber, tuple[str, int]] = {}
+    missing: dict[InodeNumber, int] = {}
 
 
 class ImportAnswer(Answer):

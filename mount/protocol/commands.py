@@ -63,6 +63,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.PreviewRequest: Command(_EVERYBODY, Role.KEEPER),
     requests.UnsavedRequest: Command(_EVERYBODY, Role.PUBLISHER),
     requests.PolicyRequest: Command(_EVERYBODY, Role.PUBLISHER),
+    requests.ConfirmRequest: Command(_EVERYBODY, Role.PUBLISHER, ACCEPT_S),
     requests.WaitRequest: Command(_EVERYBODY, Role.PUBLISHER),
     HistoryRequest: Command(_EVERYBODY, Role.KEEPER),
     requests.PrefetchRequest: Command(_OWNERS),

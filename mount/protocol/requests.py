@@ -39,9 +39,17 @@ class PathRequest(Request[_Answer_co]):
 
 
 class StatusRequest(Request[answers.StatusAnswer], tag="status"):
-    """Asks for the status of the mount. With *run*, a path, it has no warnings about files elsewhere."""
+    """Asks for the status of the mount. With *run*, a path, it has no warnings about files elsewhere.
+
+    *confirms*: first do what a `ConfirmRequest` does.
+    """
 
     run: bytes = b""
+    confirms: bool = False
+
+
+class ConfirmRequest(PathRequest[answers.ConfirmAnswer], tag="confirm"):
+    """Asks the store whether it still has the newest checkpoints. Missing objects are uploaded again if possible."""
 
 
 class TopRequest(Request[answers.StatusAnswer], tag="top"):

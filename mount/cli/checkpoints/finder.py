@@ -3,7 +3,7 @@
 Invariants:
 - fs.checkpoints decides which files form a checkpoint, which is the newest, and which evidence speaks against it.
   This module collects the facts.
-- A checkpoint with a file that is lost, or open for writing on any node, is not complete.
+- A checkpoint with a file that is lost, or open for writing on any node, is not complete. Nor is a damaged one.
 - A file that cannot be read proves nothing: without other evidence, the state of its checkpoint is unknown.
 - Each directory is listed once, and only for the checkpoints that are asked for and their two predecessors.
 - A checkpoint is as safe as its least safe file.
@@ -17,7 +17,7 @@ import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, missing_tracker, objection, shortfall
 from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
@@ -47,6 +47,9 @@ from mount.protocol.answers import FileReport
 from mount.protocol.calls import UNREADABLE, entries
 from mount.protocol.errors import CommandError, Denied, NoSuchFile
 from mount.system.run_dir import RunDir
+
+if TYPE_CHECKING:  # a job of 0.7.0 imports this module after an upgrade, and has its own `answers`
+    from mount.protocol.answers import DamageReport
 
 Files = Mapping[str, FileReport]  # by path relative to the mount
 
@@ -181,6 +184,7 @@ class Directory:
     """The checkpoints in a directory, *relative* to the mount, and in its rank directories. Raises CkptfsError.
 
     *after_recovery*: first wait until a pending recovery has ended. *reads_all*, *on_progress*: see Contents.
+    *damaged*: the result of mount.cli.checkpoints.store_view.
     """
 
     def __init__(
@@ -192,8 +196,11 @@ class Directory:
         to_load: bool = False,
         reads_all: bool = False,
         on_progress: Callable[[str], None] = lambda text: None,
+        damaged: Sequence[DamageReport] = (),
     ) -> None:
         self._run = run
+        self.damaged = damaged
+        self._lacks = {key: report.reason for report in damaged for key in report.paths}
         self._on_progress = on_progress
         self._contents = Contents(run, reads_all=reads_all, on_progress=on_progress)
         self.relative = relative = os.path.normpath(relative)
@@ -586,6 +593,8 @@ class Directory:
     def _problem_of_state(self, path: str, entry: FileReport) -> str:
         if entry.state == "lost":
             return "it is lost: no live node has it"
+        if lack := self._lacks.get(key_of(path)):
+            return lack
         if key_of(path) in self._view.loaded:
             return ""
         if entry.state == "writing" or key_of(path) in self._view.writing:

@@ -25,6 +25,7 @@ from mount.cli.checkpoints.finder import (
 from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.other_saves import can_replace, later_saves, may_be_save
+from mount.cli.checkpoints.store_view import ask_store
 from mount.console.output import (
     count_text,
     json_option,
@@ -34,6 +35,7 @@ from mount.console.output import (
     say,
     say_error,
     say_remark,
+    say_warnings,
     size_text,
 )
 from mount.login.places import locate
@@ -163,8 +165,15 @@ def _find_newest(
     quiet: bool,
 ) -> _Newest:
     """Returns the newest complete checkpoint. Raises CkptfsError, OSError."""
+    store = ask_store(run, relative)
+    say_warnings(() if quiet else store.warnings())
     checkpoints = Directory(
-        run, relative, after_recovery=True, to_load=tier is None, on_progress=on_progress
+        run,
+        relative,
+        after_recovery=True,
+        to_load=tier is None,
+        on_progress=on_progress,
+        damaged=store.damaged,
     )
     if checkpoints.is_offline and not quiet:
         say_remark(f"warning: {OFFLINE}")
@@ -216,7 +225,7 @@ def _doubt_of_none(directory: Directory, skipped: list[Checkpoint]) -> str:
         name = os.path.basename(checkpoint.paths[0])
         if not checkpoint.problem:
             return f"{name} is complete, but not that safe yet: wait for it, or accept a checkpoint that is less safe"
-        if checkpoint.safety.lost_files or len(filled) > 1:
+        if checkpoint.safety.lost_files or directory.damaged or len(filled) > 1:
             return f"{name} is not complete ({checkpoint.problem}); to start again, move the checkpoints away"
     for path, entry in directory.survey(*FULL_SEARCH, directory.newest_first()):
         if entry.kind == "directory":

@@ -8,6 +8,7 @@ import itertools
 import os
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import click
@@ -20,6 +21,7 @@ from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import OFFLINE, Directory, Safety, safety_of
 from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.checkpoints.mount_view import key_of
+from mount.cli.checkpoints.store_view import ask_store
 from mount.console.output import (
     age_text,
     json_option,
@@ -189,17 +191,19 @@ def _rows(
     run: RunDir, relative: str, on_progress: Callable[[str], None], *, adds_all: bool
 ) -> tuple[ListRow | None, list[ListRow]]:
     """Returns the path's own row if it is a checkpoint, and a row for each entry in it. Raises CkptfsError."""
-    checkpoint = None
+    checkpoint, store = None, ask_store(run, relative)
+    say_warnings(store.warnings())
+    directory_at = partial(Directory, run, on_progress=on_progress, damaged=store.damaged)
     if relative != run.top:
         parent, name = os.path.split(relative)
-        above = Directory(run, parent or ".", on_progress=on_progress)
+        above = directory_at(parent or ".")
         own = next(_rows_of(run, above, only=name), None)
         if own is None:
             raise CkptfsError(f"no such file: {relative}")
         checkpoint = own if own.is_checkpoint else None
         if own.entry is None or own.entry.kind != "directory":
             return checkpoint, [own]
-    rows = _rows_of(run, Directory(run, relative, on_progress=on_progress), adds_all=adds_all)
+    rows = _rows_of(run, directory_at(relative), adds_all=adds_all)
     return checkpoint, sorted(rows, key=lambda row: _natural_sort_key(row.names[0]))
 
 
@@ -245,7 +249,9 @@ def _rows_of(
                         if below.kind == "file":
                             files.append(below)
                     safety = safety_of(files) if left else None
-            yield ListRow([name], safety, entry=entry, newest=newest.removeprefix(path + "/"))
+            row = ListRow([name], safety, entry=entry, newest=newest.removeprefix(path + "/"))
+            lacks = (one.reason for one in directory.damaged if one.key == key_of(path) + "/")
+            yield row._replace(complete=False, problem=lack) if (lack := next(lacks, "")) else row
         else:
             target = ""
             with contextlib.suppress(OSError):  # no symlink, or just removed

@@ -114,8 +114,8 @@ class _Listed(NamedTuple):
 def file_status(run: RunDir, relative: str) -> RunStatus:
     """Examines one file. Raises CkptfsError."""
     parent, name = posixpath.split(relative)
+    problem = _directory(run, parent or ".", relative).problems_of_files([relative])[relative]
     entry = next(entries(run, relative))
-    problem = Directory(run, parent or ".").problems_of_files([relative])[relative]
     status = RunStatus(is_file=True, is_job=run.is_of_job())
     _add_listed_save(
         status, _Listed(RunSave(name, relative, entry.mtime_ns), {name: entry}, problem)
@@ -130,12 +130,12 @@ def run_status(run: RunDir, relative: str, *, has_store: bool, searches: bool = 
     *searches*: whether to look into the subdirectories that are no checkpoints.
     """
     try:
-        top = numbered = Directory(run, relative)
+        top = numbered = _directory(run, relative)
     except NoSuchFile:
         return RunStatus(exists=False, is_job=run.is_of_job())
     may_be_below = searches and next(top.newest_first(), None) is None
     if may_be_below and (below := top.newest_below(relative)):
-        numbered = Directory(run, posixpath.dirname(below) or ".")
+        numbered = _directory(run, posixpath.dirname(below) or ".")
     request = CheckpointsRequest(os.fsencode(relative), timeout_s=0, with_tiers=True)
     facts = ask_worker(run, request)
     saves = list(_numbered_saves(numbered, top.relative, facts))
@@ -171,6 +171,17 @@ def run_status(run: RunDir, relative: str, *, has_store: bool, searches: bool = 
     if facts.is_keeper_silent:
         status.is_known, status.is_keeper_silent = False, True
     return status
+
+
+def _directory(run: RunDir, relative: str, only: str = "") -> Directory:
+    """Lists a directory, after the store has confirmed its checkpoints, or *only* one path."""
+    try:
+        from mount.cli.checkpoints.store_view import ask_store
+    except (
+        ImportError
+    ):  # a job of 0.7.0 imports this module after an upgrade, and lacks that request
+        return Directory(run, relative)
+    return Directory(run, relative, damaged=ask_store(run, only or relative).damaged)
 
 
 def _broken_since(saves: list[_Listed], others: Files) -> Iterator[tuple[str, int]]:
@@ -235,7 +246,7 @@ def _fixed_save(
         return None
     newest = max(later, key=lambda path: (not is_best(path), later[path].mtime_ns))
     folder, last_ns = posixpath.dirname(newest), later[newest].mtime_ns
-    home = Directory(run, _in(top, folder)) if folder else top
+    home = _directory(run, _in(top, folder)) if folder else top
     files = {path: later[path] for path in later if posixpath.dirname(path) == folder}
     recent = [path for path in files if files[path].mtime_ns > last_ns - SAME_SAVE_NS]
     name = max(recent, key=lambda path: (not is_best(path), files[path].size_bytes))

@@ -87,6 +87,8 @@ def advice(status: RunStatus, run: RunDir, path: str, *, uploads_fail: bool) -> 
     path = shlex.quote(os.path.normpath(run.local_path(status.newest.path)))
     if not status.has_store:
         yield "to keep saves when memory is lost, mount with --durable URL"
+    elif not status.upload:
+        yield f"another program has replaced its files in the store; to keep this save, copy {path}"
     elif uploads_fail and status.upload != "skipped":
         yield f"uploads fail; for the cause: ckptfs status {shlex.quote(run.mountpoint())}"
     elif status.upload in ("held", "skipped"):

@@ -1,7 +1,8 @@
-"""Handlers of status, top and ls."""
+"""Handlers of status, top and ls, and of the check of the store that precedes them."""
 
 from __future__ import annotations
 
+import contextlib
 import stat
 
 from fs.metadata.catalog import Catalog
@@ -13,17 +14,33 @@ from mount.node.node import Node
 from mount.node.paths import PAGE_ENTRIES, key_of, path_of_inode, walk
 from mount.node.status import node_status
 from mount.node.warnings import all_warnings
-from mount.protocol.answers import FileReport, LsAnswer, StatusAnswer
-from mount.protocol.requests import LsRequest, StatusRequest, TopRequest
+from mount.protocol.answers import ConfirmAnswer, FileReport, LsAnswer, StatusAnswer
+from mount.protocol.errors import CommandError
+from mount.protocol.permissions import caller
+from mount.protocol.requests import ConfirmRequest, LsRequest, StatusRequest, TopRequest
 
 EXACT_ENTRIES = 32  # a brief listing reads the attributes of up to this many objects
 
 
 async def do_status(node: Node, request: StatusRequest, job: Job) -> StatusAnswer:
+    confirmed = ConfirmAnswer()
+    if request.confirms:
+        with contextlib.suppress(CommandError):  # the status of the mount does not need that path
+            confirmed = await do_confirm(node, ConfirmRequest(request.run), job)
+    elif node.uploads is not None:
+        await node.uploads.checkpoint_check.until_started()  # a short job gets its warnings too
     status = await node_status(node)
     if request.run:
         status["warnings"] = all_warnings(node, key_of(request.run))
+    # the keeper's notes on other nodes are some seconds old
+    status["warnings"] += [text for text in confirmed.warnings() if text not in status["warnings"]]
     return StatusAnswer(dict(status))
+
+
+async def do_confirm(node: Node, request: ConfirmRequest, job: Job) -> ConfirmAnswer:
+    if not caller.get().is_manager:
+        await walk(node.vfs, request.path)
+    return await node.copies.confirm_checkpoints(request.path)
 
 
 async def do_top(node: Node, request: TopRequest, job: Job) -> StatusAnswer:

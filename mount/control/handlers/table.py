@@ -32,6 +32,7 @@ HANDLERS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answe
     requests.StatusRequest: queries.do_status,
     requests.TopRequest: queries.do_top,
     HistoryRequest: do_history,
+    requests.ConfirmRequest: queries.do_confirm,
     requests.LsRequest: queries.do_ls,
     requests.AccessRequest: access_log.do_access,
     requests.NodesRequest: cluster.do_nodes,

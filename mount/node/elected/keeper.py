@@ -9,8 +9,10 @@ from functools import partial
 import trio
 
 from fs.checkpoints.names import is_best, without_ranks
+from fs.checkpoints.pointers import is_index
 from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
+from fs.keeper.batches import is_true_of_all
 from fs.keeper.book import KeptSeries, directory_of
 from fs.keeper.keeper import Keeper, is_at_rest
 from fs.keeper.parts import older_part
@@ -168,10 +170,27 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
     with trio.move_on_after(HOLDERS_S):
         if await _is_on_two_nodes(node, record.ram.safe):
             replicated = describe(record.ram.safe, lambda file: True)
-    stored = describe(record.store.safe, is_uploaded)
+    is_there = await _is_still_stored(node, record.store.safe)
+    stored = describe(record.store.safe, is_uploaded) if is_there else KeptSave()
     whole, uploading = record.ram.target or record.ram.safe, record.store.target
     times_ns = whole.saved_ns if whole else 0, uploading.saved_ns if uploading else 0
     return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten, *times_ns)
+
+
+async def _is_still_stored(node: Node, save: WholeSave | None) -> bool:
+    """Returns False if a check has shown that the store lacks a part of a safe save."""
+    uploads, damaged = node.uploads, {one.largest for one in _keeper(node).book.damaged.values()}
+    if save is None or uploads is None or not (damaged or uploads.object_check.has_missed):
+        return True
+    carried = {key for key in save.carried if not is_index(key)}
+
+    def is_stored(file: SavedFile) -> bool:
+        objects = uploads.publisher.safe.objects_of(file)
+        is_needed = file.has_bytes and file.key not in carried
+        is_missing = is_needed and all(map(uploads.object_check.lacks, objects))
+        return not is_missing and file.id not in damaged
+
+    return await is_true_of_all(is_stored, save.files)
 
 
 def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:

@@ -9,6 +9,7 @@ from functools import partial
 import trio
 
 from fs.errors import FsError
+from fs.integrity.checkpoint_check import CONFIRM_S as COMMAND_S
 from fs.integrity.object_check import OBJECTS_AT_ONCE
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
@@ -28,6 +29,8 @@ from mount.node.unsaved import (
     summarize_unsaved,
 )
 from mount.protocol.answers import (
+    ConfirmAnswer,
+    DamageReport,
     FsyncAnswer,
     PersistAnswer,
     PolicyAnswer,
@@ -37,8 +40,9 @@ from mount.protocol.answers import (
     WaitAnswer,
 )
 from mount.protocol.errors import NoSuchFile
-from mount.protocol.permissions import caller, visible
+from mount.protocol.permissions import HIDDEN, caller, visible
 from mount.protocol.requests import (
+    ConfirmRequest,
     FsyncRequest,
     PersistRequest,
     PolicyRequest,
@@ -62,9 +66,32 @@ async def all_uploads(node: Node, request: UploadsRequest, job: Job) -> StatusAn
 async def upload_states(node: Node, request: StatesRequest, job: Job) -> StatesAnswer:
     """Returns the upload states of files, and since when they wait."""
     attrs = {number: node.core.index.attr_by_number(number) for number in request.inos}
+    known = {number: attr for number, attr in attrs.items() if attr}
     return StatesAnswer(
-        {number: node.copies.upload_state(attr) for number, attr in attrs.items() if attr}
+        {number: node.copies.upload_state(attr) for number, attr in known.items()},
+        {number: attr.version for number, attr in known.items() if node.copies.is_missing(attr)},
     )
+
+
+async def confirm_checkpoints(node: Node, request: ConfirmRequest, job: Job) -> ConfirmAnswer:
+    """Asks the store for the newest checkpoints at or below a path."""
+    uploads, key = node.require_uploads(), key_of(request.path)
+    # Otherwise each command would leave more threads behind that wait for a silent store.
+    is_silent = uploads.metered_store.silent_for_s() >= COMMAND_S
+    is_confirmed = not is_silent and await uploads.checkpoint_check.confirm(key)
+    if uploads.object_check.has_missed:
+        await uploads.differences.update()  # so the status counts the files to upload again
+    damaged = [
+        DamageReport(
+            save.directory,
+            [save.directory + name for name in save.files],
+            f"{save.lack()}, which was saved with it",
+            f"{save.directory or './'}: {save.warning()}",
+        )
+        for save in uploads.checkpoint_check.damaged(key)
+        if visible(save.directory + save.files[0], node.core.index, "key") != HIDDEN
+    ]
+    return ConfirmAnswer(not is_confirmed, uploads.object_check.has_missed, damaged)
 
 
 async def until_durable(node: Node, request: FsyncRequest, job: Job) -> FsyncAnswer:

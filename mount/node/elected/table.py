@@ -19,6 +19,7 @@ from mount.protocol.requests import (
 FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer | None]]] = {
     requests.UploadsRequest: publisher.all_uploads,
     requests.StatesRequest: publisher.upload_states,
+    requests.ConfirmRequest: publisher.confirm_checkpoints,
     requests.FsyncRequest: publisher.until_durable,
     requests.UnsavedRequest: publisher.unsaved_page,
     requests.PolicyRequest: publisher.explain_policy,
