@@ -7,6 +7,7 @@ Invariants:
 - Each change raises the generation of its file, whatever happens to size and mtime. A close publishes one generation.
 - A write is recorded after its bytes are in the file, and before its reply. So it is at worst published twice.
 - The steps are also in a file of the arena, for the next worker. Steps that were not recorded count as UNKNOWN.
+  Another file there says that all writers append.
 - Threads call only `pwrite` and `add`.
 """
 
@@ -31,7 +32,7 @@ from fs.posix.slices import WORD_BYTES, Ranges, Step, StepKind, copy_sparse, rea
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, Attr
 
-DIRECTORY = "changes"
+DIRECTORY, APPENDS = "changes", ".appends"
 MAX_BYTES = 64 << 20  # of one file's steps: two million writes, or 32 GiB of mapped pages
 BASE_SHARE = 4  # a base takes at most this part of the free memory
 GRAIN_BYTES = 64 << 10
@@ -51,6 +52,7 @@ class _ChangedFile:
     closes: int = 0  # that have begun
     is_summarised: bool = False  # the last step stands for further changes too
     is_saved: bool = False  # the arena has all steps
+    is_marked: bool = False  # the arena says that its writers append
     has_descriptors: bool = False
     has_editors: bool = False
     only_appends: bool = True
@@ -88,6 +90,7 @@ class Changes:
         self._written: dict[int, Ranges] = {}  # see `take_written`
         self._lock = threading.Lock()
         self.in_passthrough: set[int] = set()  # open files, as the session reports them
+        self.left: set[int] = set()  # to publish for writers that have ended with an earlier mount
 
     def recover(self) -> None:
         """Takes over the files that were open under a dead worker."""
@@ -96,16 +99,32 @@ class Changes:
             self._files[ino] = _ChangedFile(has_descriptors=True, only_appends=False, was_read=True)
         for path in self._directory.iterdir():
             with contextlib.suppress(KeyError, ValueError, struct.error):
-                file, steps = self._files[int(path.name)], path.read_bytes()
-                decode(steps)
+                file, steps = self._files[int(path.stem)], path.read_bytes()
+                # Only the plain lane records writes. The kernel no longer tells the lane of a file that is left.
+                has_writes = any(
+                    step.kind in (StepKind.WRITE, StepKind.STORE) for step in decode(steps)
+                )
+                file.has_descriptors &= not (has_writes and int(path.stem) in self.left)
                 file.steps += steps
-                file.is_saved = file.has_editors = True
+                file.has_editors = True
+                if path.suffix == APPENDS:
+                    file.is_marked = file.only_appends = True
+                else:
+                    file.is_saved = True
                 continue
             path.unlink()
         for ino, file in self._files.items():
             attr, stamp = self._index.attr(ino), self._open_files.stamp(ino)
             if attr and stamp and not file.steps and stamp != (attr.size, attr.mtime_ns):
                 self.add(ino, Step(StepKind.UNKNOWN))
+
+    def was_edited(self, ino: int) -> bool:
+        """Returns whether an earlier worker has left steps of a file."""
+        return (self._directory / str(ino)).exists()
+
+    def was_appended(self, ino: int) -> bool:
+        """Returns whether all writers of a file under an earlier worker have appended."""
+        return (self._directory / f"{ino}{APPENDS}").exists()
 
     # writers
 
@@ -118,12 +137,21 @@ class Changes:
             file.has_descriptors = True
             file.has_editors |= not flags & (os.O_TRUNC | os.O_EXCL)
         file.only_appends &= bool((flags or 0) & os.O_APPEND)
+        self._mark(ino, file, appends=file.only_appends and not self.is_emptied(ino))
+
+    def _mark(self, ino: int, file: _ChangedFile, *, appends: bool) -> None:
+        if appends != file.is_marked:
+            path = self._directory / f"{ino}{APPENDS}"
+            with contextlib.suppress(OSError):  # the arena is full
+                path.touch() if appends else path.unlink(missing_ok=True)
+                file.is_marked = appends
 
     def end(self, ino: int) -> None:
         """Forgets a file after its last writer."""
         self._forget_all(ino)
         with self._lock:
-            self._files.pop(ino, None)
+            if (file := self._files.pop(ino, None)) is not None:
+                self._mark(ino, file, appends=False)
 
     def note_read(self, ino: int) -> None:
         if (file := self._files.get(ino)) is not None:
@@ -177,6 +205,8 @@ class Changes:
         file.steps += packed
         file.is_summarised = step.kind == StepKind.UNKNOWN
         file.only_appends &= step.kind != StepKind.STORE
+        if step.kind in (StepKind.STORE, StepKind.EMPTY):
+            self._mark(ino, file, appends=False)
         if step.kind == StepKind.EMPTY:
             file.emptied, file.front, file.filled = file.generation, 0, Ranges()
         elif step.kind in (StepKind.WRITE, StepKind.STORE) and self.is_emptied(ino):
@@ -241,7 +271,8 @@ class Changes:
     def sees_writes(self, ino: int) -> bool:
         """Returns whether all writes to a file pass through the worker."""
         file, open_files = self._files.get(ino), self._open_files
-        if file is None or ino in open_files.mapped or ino in open_files.outside:
+        is_outside = ino in open_files.outside and ino not in self.left
+        if file is None or ino in open_files.mapped or is_outside:
             return False
         return ino in open_files.plain_writers or not file.has_descriptors
 

@@ -40,6 +40,7 @@ from fs.posix.lock_queue import (
 from fs.posix.lock_rights import Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
 from fs.posix.record_locks import RecordLocks
+from fs.posix.slices import Step, StepKind
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, FH_WRITABLE, InodeNumber, Op
 
@@ -108,6 +109,7 @@ class FileLocks:
         """Takes over the locks of a dead worker. A new mount has none."""
         self.contents.recover()
         if fresh_mount:
+            self._keep_locked_edits_apart()
             self.records.forget_all()
         self.records.recover()
         query = "SELECT value FROM note WHERE key GLOB ?"
@@ -118,6 +120,16 @@ class FileLocks:
             else:
                 self._per_user[claim.uid] += 1
                 self._grant(claim, self._file(claim.number))
+
+    def _keep_locked_edits_apart(self) -> None:
+        """Lets no merge apply half a transaction whose lock has ended with an earlier mount."""
+        rows = self._index.db.execute("SELECT value FROM note WHERE key GLOB ?", (NOTE + "*",))
+        claims = (msgspec.msgpack.decode(value, type=Claim) for (value,) in rows)
+        locked, changes = {claim.number for claim in claims}, self._vfs.changes
+        for node in changes.left:
+            number = self._index.node_ids.ino(node)
+            if number in locked or self.records.was_locked(number):
+                changes.add(node, Step(StepKind.UNKNOWN))
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:

@@ -130,6 +130,10 @@ class RecordLocks:
                 (file.right if claim.scope == RANGES else file.log_right).adopt(claim)
             self._set(file, ranges)
 
+    def was_locked(self, number: InodeNumber) -> bool:
+        """Returns whether a file had locks under an earlier worker."""
+        return self._index.note(f"{NOTE}{number}") is not None
+
     def forget_all(self) -> None:
         """Forgets the locks of an earlier mount."""
         self._index.db.execute("DELETE FROM note WHERE key GLOB ?", (NOTE + "*",))

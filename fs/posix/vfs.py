@@ -44,7 +44,7 @@ from fs.posix.shared_memory import may_be_database
 from fs.posix.slices import Step, StepKind
 from fs.posix.snapshots import OpenSnapshots
 from fs.posix.unclosed import UnclosedFiles
-from fs.posix.writing import Writing
+from fs.posix.writing import Merges, Writing
 from fs.posix.written_files import WrittenFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
@@ -117,7 +117,7 @@ class CopyChecks(Protocol):
         """Notes that the last writer of a file is done. Its last version may follow."""
 
 
-class _MergingCatalog(SharedCatalog, Protocol):
+class _MergingCatalog(SharedCatalog, Merges, Protocol):
     changes: Changes
 
 
@@ -159,7 +159,7 @@ class Vfs:
         )
         self.snapshots = OpenSnapshots(index, open_files, written, self)
         leaks = None if cache is None else LeakedSaves(index, open_files, catalog, written)
-        self.writing = Writing(index, open_files, self, leaks)
+        self.writing = Writing(index, open_files, self, leaks, self.shared)
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
         self._finishing: dict[trio.Event, int] = {}  # files whose new version is being recorded
@@ -193,6 +193,8 @@ class Vfs:
             if not attr.cached:  # an existing backing file is an old, partial cache
                 continue
             known.add(attr.ino)
+            if attr.ino in self.changes.left:
+                continue  # a merge needs the version that its writers have begun with
             try:
                 now = self.open_files.observe(attr)
             except FileNotFoundError:

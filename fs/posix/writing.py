@@ -7,6 +7,7 @@ An open for writing usually ends with the kernel's release. The exceptions are:
     a late copy of the direct lane        like a mapping; another thread has closed the file during a write
     an open whose release has failed      when a retry succeeds; the kernel does not repeat it
     a descriptor from an earlier mount    at its close, or `QUIET_NS` after a change: a dead mount hides the close
+    one that has ended with that mount    in a cluster as soon as etcd answers, so that its changes are merged
     children with an inherited descriptor when /proc shows that the openers are done; a change begins it anew
     a leaked descriptor of a save         when the file rests and is whole (fs.posix.leaks); likewise
 
@@ -32,12 +33,13 @@ import trio
 
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.metadata.database import Index
+from fs.posix.changes import Changes
 from fs.posix.holdings import UNKNOWN, Holdings, holdings_by_process, holdings_of_all
 from fs.posix.leaks import LeakedSaves
 from fs.posix.snapshots import OpenSnapshots
 from fs.posix.unclosed import UnclosedFiles, poll_s
-from fs.threads import in_slices, run_in_thread
-from fs.types import FH_INO_MASK, FH_WRITABLE
+from fs.threads import for_each, in_slices, run_in_thread
+from fs.types import FH_INO_MASK, FH_WRITABLE, Attr
 
 log = logging.getLogger("ckptfs.files")
 
@@ -51,9 +53,23 @@ RELEASES_AT_ONCE = 32
 MAX_OPENERS = 256  # of one file
 
 
+class Merges(Protocol):
+    """The facts of a cluster's catalog about the changes that an earlier worker has not published."""
+
+    def may_merge(self, node: int) -> bool:
+        """Returns whether a node id continues a published version or a new file, and is no union."""
+
+    def unions(self) -> set[int]:
+        """Returns the node ids of unfinished merges. etcd may have published them."""
+
+    async def until_online(self) -> None:
+        """Returns when this worker can publish, and knows what earlier ones have published."""
+
+
 class Closing(Protocol):
     """The steps of the vfs at the end of an open."""
 
+    changes: Changes
     locked_by_writer: set[int]
     unclosed: UnclosedFiles
     snapshots: OpenSnapshots
@@ -77,11 +93,17 @@ class _Openers(msgspec.Struct):
 
 
 class Writing:
-    """Ends the opens in *open_files*."""
+    """Ends the opens in *open_files*. *merges*: None without a cluster."""
 
     def __init__(
-        self, index: Index, open_files: OpenFiles, vfs: Closing, leaks: LeakedSaves | None
+        self,
+        index: Index,
+        open_files: OpenFiles,
+        vfs: Closing,
+        leaks: LeakedSaves | None,
+        merges: Merges | None,
     ) -> None:
+        self._merges = merges
         self._leaks = leaks
         self._index = index
         self._open_files = open_files
@@ -111,11 +133,24 @@ class Writing:
         outside = msgspec.json.decode(index.note(OUTSIDE_NOTE) or b"[]", type=set[int])
         self._noted_outside = outside
         if fresh_mount:
-            files = (attr.ino for attr in index.regular_files() if attr.cached and attr.nlink)
-            outside = set(filter(self._open_files.is_writable_anywhere, files))
-        for ino in outside:
+            files = (attr for attr in index.regular_files() if attr.cached and self._counts(attr))
+            outside = {
+                attr.ino
+                for attr in files
+                if open_files.is_writable_anywhere(attr.ino) or self._is_left(attr)
+            }
+        unions = set() if self._merges is None else self._merges.unions()
+        self._vfs.changes.left |= unions
+        for ino in outside | unions:
             open_files.note_open(ino, os.O_RDONLY)  # so it is never evicted
             open_files.outside.add(ino)
+            if (
+                (attr := index.attr(ino))
+                and not open_files.has_writers(ino)
+                and self._is_left(attr)
+            ):
+                self._open_for_outsider(attr)
+                self._vfs.changes.left.add(ino)
         self._save_outside()
 
         note = index.note(OPENERS_NOTE)
@@ -129,6 +164,8 @@ class Writing:
         """Ends the writers for which no release comes, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._watch_mappings)
+            if self._merges is not None and self._vfs.changes.left:
+                self._nursery.start_soon(self._release_left, self._merges)
             if self._leaks is not None:
                 self._nursery.start_soon(self._watch_leaks, self._leaks)
             while True:
@@ -144,7 +181,7 @@ class Writing:
         if self._nursery is None:
             return
         await self._wait_for_releases()  # one of them may leave a mapping that has ended by now
-        for ino in list(self._open_files.outside):
+        for ino in self._open_files.outside - self._vfs.changes.left:
             self._check_outside(ino)
         while self._failed:
             self._start_release(self._failed.pop(0))
@@ -269,15 +306,62 @@ class Writing:
 
     # descriptors from an earlier mount
 
+    def _counts(self, attr: Attr) -> bool:
+        """Returns whether changes of a file matter: it has a name, or another node's version has replaced it."""
+        if attr.nlink:
+            return True
+        current = self._index.current_attr(attr.ino)
+        has_name = current is not None and current.nlink > 0
+        return has_name and self._merges is not None and self._merges.may_merge(attr.ino)
+
+    def _is_left(self, attr: Attr) -> bool:
+        """Returns whether a file has unpublished changes that must join those of other nodes."""
+        changes, ino = self._vfs.changes, attr.ino
+        if self._merges is None or not attr.cached:
+            return False
+        if not (self._open_files.has_unsaved_bytes(attr) or changes.was_edited(ino)):
+            return False
+        # Any other new file may be half of a checkpoint, and replicator.metadata publishes it as it is.
+        is_shared = attr.version or changes.was_appended(ino) or changes.was_edited(ino)
+        return bool(is_shared) and self._merges.may_merge(ino)
+
+    def _open_for_outsider(self, attr: Attr) -> None:
+        self._vfs.unclosed.note_writer(attr, os.O_APPEND)
+        appends = os.O_APPEND if attr.ino in self._open_files.logs else 0
+        self._open_files.note_open(attr.ino, os.O_WRONLY | appends)
+
+    async def _release_left(self, merges: Merges) -> None:
+        """Closes the files that the writers of an earlier mount have left, as the death of a process would."""
+        left = self._vfs.changes.left
+        writing = sorted(ino for ino in left if self._open_files.has_writers(ino))
+
+        async def release(ino: int) -> None:
+            try:
+                await self.release(ino | FH_WRITABLE)
+            except OSError as error:
+                log.debug("cannot close a file, will retry: %s", error)
+            except Exception:
+                log.exception("cannot close inode %d; retrying", ino)
+            left.discard(ino)
+
+        await merges.until_online()
+        left.intersection_update(writing)
+        await for_each(writing, release, RELEASES_AT_ONCE)
+
     def _check_outside(self, ino: int) -> None:
         # first, so that no write follows the comparison
         is_open = self._open_files.is_writable_anywhere(ino)
         attr, open_files, arena = self._index.attr(ino), self._open_files, self._open_files.arena
-        if attr and not open_files.has_writers(ino) and open_files.has_unsaved_bytes(attr):
-            self._vfs.unclosed.note_writer(attr, os.O_APPEND)
-            open_files.note_open(ino, os.O_WRONLY)
+        counts = attr is not None and self._counts(attr)
+        if (
+            attr
+            and counts
+            and not open_files.has_writers(ino)
+            and open_files.has_unsaved_bytes(attr)
+        ):
+            self._open_for_outsider(attr)
             self._written_outside.add(ino)
-        has_ended = not is_open or attr is None or not attr.nlink
+        has_ended = not (is_open and counts)
         if ino in self._written_outside and (
             has_ended or arena.now_ns() - arena.stat(ino).st_ctime_ns > QUIET_NS
         ):

@@ -223,10 +223,13 @@ class Merger:
                     self._open_files.logs.add(target)
                 elif self._changes.has_editors(node):
                     self._changes.note_open(target, os.O_WRONLY)
-                await self._catalog.set_contents(self._next_version(target))
+                union = self._next_version(target)
+                if added_bytes:  # ranges can be merged twice
+                    self._inodes.unions.note_publishing(union, edit._replace(version=base.version))
+                await self._catalog.set_contents(union)
                 if has_given_mtime:
                     await self._vfs.setattr(target, Change(mtime_ns=edit.mtime_ns), Op(0, 0))
-        self._note_merged(edit._replace(version=base.version))
+            self._note_merged(edit._replace(version=base.version))
 
     async def _fill(self, target_fd: int, base: Attr, edit: Attr, newest: Attr) -> bool:
         """Writes the union to an empty file. Returns whether it differs from the newest version."""
@@ -307,9 +310,13 @@ class Merger:
             node_ids.replace(number, node)
             node_ids.replace(number, current)
             self._arena.create(node)
+            self._inodes.unions.begin(node)
         with self._vfs.keeping_open(node):
-            await self._vfs.make_room(node, size_bytes)
-            yield node
+            try:
+                await self._vfs.make_room(node, size_bytes)
+                yield node
+            finally:
+                self._inodes.unions.end(node)
 
     def _note_merged(self, edit: Attr) -> None:
         """Makes the contents *edit* the base of further changes."""

@@ -13,6 +13,8 @@ import stat
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
+import trio
+
 from fs.errors import FsError, exists, not_found
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
@@ -33,6 +35,7 @@ from replicator.metadata.transactions import NO_OP, Transactions
 from replicator.metadata.unlisted import ImportNames, UnlistedDirectories
 from replicator.metadata.versions import next_version
 
+POLL_S = 0.05
 Change = TypeVar("Change", bound=Callable[..., Awaitable[Any]])
 
 
@@ -113,6 +116,16 @@ class ClusterCatalog:
     @property
     def is_offline(self) -> bool:
         return self.access.is_offline
+
+    def may_merge(self, node: int) -> bool:
+        return node not in self._inodes.ahead() and node not in self.unions()
+
+    def unions(self) -> set[int]:
+        return self._inodes.unions.of_earlier_workers()
+
+    async def until_online(self) -> None:
+        while self.is_offline or not self._transactions.claimed.is_set():  # noqa: ASYNC110
+            await trio.sleep(POLL_S)
 
     def go_online(self) -> None:
         """Uses etcd again after an outage."""

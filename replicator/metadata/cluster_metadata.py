@@ -41,6 +41,7 @@ from replicator.schema import BadRecord
 
 log = logging.getLogger("ckptfs.cluster")
 
+LEFT_S = 10.0
 FOLLOW_POLL_S = 0.02
 REFRESH_S = 60.0
 FIRST_REFRESH_S = 0.5
@@ -348,6 +349,10 @@ class ClusterMetadata:
 
     async def _publish_leftovers(self) -> None:
         """Publishes files that an earlier worker or mount has left unpublished, except open ones."""
+        # The vfs merges these. The keeper must learn of them before this node counts as settled.
+        with trio.move_on_after(LEFT_S):
+            while self.inodes.changes.left:  # noqa: ASYNC110
+                await trio.sleep(FOLLOW_POLL_S)
         for node in (*self.inodes.unpublished(), *self.inodes.ahead()):
             attr = self.index.attr(node)
             if attr is not None and attr.nlink and not self.open_files.is_open(node):

@@ -49,6 +49,7 @@ from replicator.metadata.records import (
 from replicator.metadata.remote_readers import RemoteReaders
 from replicator.metadata.superseding import Superseding
 from replicator.metadata.transactions import NO_OP
+from replicator.metadata.unions import Unions
 from replicator.schema import NodeId, OpRecord
 
 MAX_VACATED = 1000
@@ -99,6 +100,7 @@ class Inodes(ChangeRecorder):
         self.previous_logs = PreviousCopies(open_files.arena)
         self.superseding = Superseding(index, open_files, self.previous_logs)
         self.lost_lines = LostLines(index)
+        self.unions = Unions(index)
         self._contents = contents
         self._uploads = uploads
         self.cache = RecordCache(index, me.arena)
@@ -321,6 +323,9 @@ class Inodes(ChangeRecorder):
                         self.note_published(node)
                         if current.version < record.version:
                             self.make_current(node, current.nlink)
+            for edit in self.unions.take_published(self.recovered):
+                if edit.ino not in self.ahead():
+                    self.index.set_attr(edit)  # otherwise its lines would be appended again
 
     # records
 
