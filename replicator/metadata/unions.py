@@ -45,7 +45,7 @@ class Unions:
         self._index.set_note(f"{NOTE}{node}", msgspec.msgpack.encode(_Merge()))
 
     def note_publishing(self, union: Attr, edit: Attr) -> None:
-        """Call this just before a union with appended lines is sent to etcd. *edit*: as the index must have it afterwards."""
+        """Precedes the publication of a union with appended lines. *edit*: as the index must have it afterwards."""
         merge = _Merge(union.version, edit.ino, edit.version, edit.size, edit.blocks, edit.mtime_ns)
         self._index.set_note(f"{NOTE}{union.ino}", msgspec.msgpack.encode(merge))
 
