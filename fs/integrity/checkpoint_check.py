@@ -136,7 +136,7 @@ class CheckpointCheck:
 
     async def _confirm(self, path: str) -> bool:
         asked: set[str] = set()
-        objects = [*await self._safe_objects(path), *self._check.lacking(path)[:OBJECTS_AT_ONCE]]
+        objects = [*await self._safe_objects(path), *self._check.lacking(path)]
         async with contextlib.aclosing(self._newest_objects(path)) as batches:
             async for batch in batches:
                 unasked = {one.key: one for one in (*objects, *batch) if one.key not in asked}

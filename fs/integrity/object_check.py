@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import logging
 import stat
 import threading
@@ -268,11 +269,20 @@ class ObjectCheck:
         checked = self._lost.get(stored.key) or self._outdated.get(stored.key)
         return checked is not None and (checked.ino, checked.etag) == (stored.ino, stored.etag)
 
-    def lacking(self, path: str = "") -> list[StoredObject]:
-        """Returns all such objects at or below a key."""
+    def lacking(self, path: str) -> list[StoredObject]:
+        """Returns the first such objects at or below a key."""
         below = f"{path}/".lstrip("/")
         keys = (key for key in self._lost | self._outdated if f"{key}/".startswith(below))
-        return list(filter(self.lacks, filter(None, map(self._objects.get, keys))))
+        objects = map(self._objects.get, itertools.islice(keys, OBJECTS_AT_ONCE))
+        return list(filter(self.lacks, filter(None, objects)))
+
+    def count_lacking(self) -> int:
+        """Counts such objects. Each call forgets some whose files were deleted or uploaded since."""
+        for checked in (self._lost, self._outdated):
+            for key in list(itertools.islice(checked, OBJECTS_AT_ONCE)):
+                if (stored := self._objects.get(key)) is None or not self.lacks(stored):
+                    del checked[key]
+        return len(self._lost.keys() | self._outdated.keys())
 
     @property
     def has_missed(self) -> bool:

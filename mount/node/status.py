@@ -110,7 +110,7 @@ def upload_status(node: Node, prefix: str = "") -> UploadStatus:
         "awaits_store": _awaits_store(node),
         "missing_ram_bytes": node.core.open_files.pins.given_up_bytes,
         "open_files": len(uploads.publisher.outputs.open_keys()) if uploads else 0,
-        "missing_files": len(uploads.object_check.lacking()) if uploads else 0,
+        "missing_files": uploads.object_check.count_lacking() if uploads else 0,
     }
 
 

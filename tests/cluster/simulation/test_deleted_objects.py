@@ -146,6 +146,19 @@ def test_a_replaced_file_of_another_program_is_not_durable(is_read, nodes):
     play(story, nodes, ("run/step_1/a.pt", "run/step_2/a.pt"))
 
 
+def test_the_status_forgets_a_lost_file_after_its_deletion():
+    async def story(cluster, members):
+        await save(node := members[0], "run/step_1", "run/step_2")
+        await node.ask("evict", "run", recursive=True)
+        cluster.store.delete("run/step_1/a.pt")
+        assert "1 file is no longer durable" in await lines_of(node)
+        await node.remove("run/step_1")
+        await node.ask("wait")
+        assert await _mount_claims(node)
+
+    play(story, 1)
+
+
 def test_a_replaced_object_is_not_durable_and_stays():
     async def story(cluster, members):
         await save(node := members[0], "run/step_1", "run/step_2")
