@@ -158,7 +158,7 @@ def test_the_parts_of_a_resumed_job_are_known_from_the_mount_before(first, secon
             await node.ask("wait", timeout_s=30)
         job.nodes = [node := await replace_node(cluster, node)]
         job._processes.clear()
-        await job.play(f"{second} 2s")
+        await job.play(f"{second} 3s")  # the upload ends after 1.3 to 2.3 s
         node = await replace_node(cluster, node)
         assert {key: await node.read(key) for key in job.wanted} == job.wanted
 
