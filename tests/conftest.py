@@ -353,6 +353,7 @@ def proxy(rgw: Rgw) -> Iterator[FaultProxy]:
     with FaultProxy(rgw.port) as proxy:
         yield proxy
     assert proxy.errors == []
+    assert not (proxy.amazon and proxy.amazon.swallowed), "a void upload was completed"
 
 
 @pytest.fixture(scope="session")

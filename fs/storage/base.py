@@ -4,6 +4,8 @@ Invariants:
 - Every call is synchronous, may take long and may come from any thread.
 - A call that failed may or may not have taken effect. Repeating it gives the result that the first call would have had.
 - An object becomes visible as a whole when `put`, `complete` or `copy` returns, or not at all.
+- In a bucket, a multipart upload is *void* once its key has been written or deleted. Its completion fails with
+  *expect*. Without it, Amazon S3 reports success and creates no object.
 - With *expect*, a call changes a key only if it has this ETag (`ABSENT`: no object), and raises KeyTaken otherwise,
   also if it is repeated after it has taken effect. Where the service allows it, the comparison is atomic.
 - The type of an error says whether to retry. An unreachable store is never reported as a missing object.
@@ -29,6 +31,7 @@ from fs.storage.checksums import Digests
 HIDDEN = ".ckptfs-tier"
 OWNER_KEY = f"{HIDDEN}/owner"
 SPARE = f"{HIDDEN}/spare/"  # copies of needed objects whose own key is replaced or deleted
+TEMPORARY = f"{HIDDEN}/temporary/"  # fs.upload.temporary_objects
 MANIFESTS = f"{HIDDEN}/manifests/"
 PIECE_TABLES = f"{HIDDEN}/pieces/"  # fs.storage.piece_tables
 PROBES = f"{HIDDEN}/probes/"  # short-lived objects that show which requests the store accepts
@@ -41,7 +44,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class StoreError(CkptfsError):
-    """A temporary failure: network, HTTP 5xx, SlowDown, expired credentials, clock skew."""
+    """A temporary failure: network, HTTP 5xx, SlowDown, keys that are being renewed, clock skew."""
 
 
 class StoreFailed(StoreError):

@@ -5,6 +5,7 @@ Invariants:
   The exception is a long end of an output, which would be written twice. Until it has come, nothing is finished.
 - An intent is finished only if it was begun, and each of its keys is as it was before or after a step. So it undoes
   nothing that a user or an earlier release has done since.
+- In a bucket, no step follows an object that the store does not show.
 - In a directory, only the intents of the same user count.
 """
 
@@ -32,6 +33,7 @@ from fs.storage.base import (
     PlainDirectory,
     StoreError,
     StoreRefused,
+    UploadMissing,
     as_directory,
 )
 from fs.storage.directory.directories import is_staged
@@ -130,13 +132,20 @@ def finish_intents(
     lost: set[str] = set()
 
     def finish() -> None:
+        missing: StoreError | None = None
         for key, intent in read_intents(store).items():
             finisher = _Finisher(store, intent, on_progress)
-            if intent.is_whole and finisher.run():
-                log.warning("finished an interrupted upload to %s", store.describe())
+            try:
+                if intent.is_whole and finisher.run():
+                    log.warning("finished an interrupted upload to %s", store.describe())
+            except (ObjectMissing, UploadMissing) as error:
+                missing = error  # the cuts of other runs may still have their contents
+                continue
             lost.update(finisher.lost[:1])
             _return_discarded(store, intent)
             remove_intent(store, key, intent)
+        if missing is not None:
+            raise missing
 
     for attempts_left in reversed(range(ATTEMPTS)):
         try:
@@ -265,13 +274,16 @@ class _Finisher:
                 raise StoreRefused(f"cannot append to {store.url(key)}: it is in no directory")
             self._directory.append(key, change.data, change.meta, change.before)
         elif change.upload_id:
-            was_deleted = old is None and change.before  # then AWS refuses a condition
-            store.complete(key, change.upload_id, parts, None if was_deleted else expect)
+            # Release 0.7.0 has deleted keys after their uploads began. The condition makes Amazon S3 refuse these.
+            store.complete(key, change.upload_id, parts, expect)
         elif change.sources:
             source = self._source_of(change)
             store.copy(source.key, key, change.meta, source.etag, expect)
         else:
             store.put(key, change.data, change.meta, expect)
+        is_created = self._directory is None and change.meta and not key.endswith("/")
+        if is_created and not change.has_result(self._head(key)):
+            raise ObjectMissing(f"the store has accepted {store.url(key)}, but does not show it")
 
     def _spare_of(self, change: NameChange) -> str:
         if not change.series:

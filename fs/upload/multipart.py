@@ -28,6 +28,7 @@ from fs.errors import FsError
 from fs.storage.base import (
     PIECE_BYTES,
     ObjectChanged,
+    ObjectStore,
     StoreRefused,
     UploadedPart,
     UploadMissing,
@@ -35,7 +36,7 @@ from fs.storage.base import (
 )
 from fs.storage.body import FileBody
 from fs.storage.checksums import Digests, hash_file, table_bytes_for
-from fs.storage.object_metadata import metadata_of
+from fs.storage.object_metadata import metadata_of, parse_metadata
 from fs.storage.piece_tables import table_key
 from fs.storage.retry import Backoff, KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
@@ -72,6 +73,20 @@ class CompletedParts(NamedTuple):
         return list(enumerate(msgspec.msgpack.decode(self.etags), 1))
 
 
+def complete_upload(
+    store: ObjectStore, key: str, version: int, ready: CompletedParts, expect: str | None
+) -> str:
+    """Creates the object of a version, and returns its ETag. Blocks. Raises UploadMissing, ObjectMissing."""
+    try:
+        return store.complete(key, ready.upload_id, ready.parts, expect)
+    except UploadMissing:
+        info = store.head(key)  # an earlier attempt may have completed it
+        meta = parse_metadata(info.meta, info.size)
+        if (meta.version, meta.digests) != (version, ready.digests):
+            raise
+        return info.etag
+
+
 def part_bytes_for(transfer: TransferContext, size: int) -> int:
     """Returns the size of the parts of a file."""
     part_bytes = transfer.sizes.part_bytes
@@ -90,7 +105,7 @@ def whole_parts(listed: list[UploadedPart], size: int, part_bytes: int) -> dict[
     }
 
 
-def _unless_refused(request: Callable[[], T]) -> T | StoreRefused:
+def unless_refused(request: Callable[[], T]) -> T | StoreRefused:
     try:
         return request()
     except StoreRefused as error:
@@ -368,7 +383,7 @@ class MultipartUpload:
         listed = await transfer.caller.call(
             self.key,
             "listing the parts of",
-            lambda: _unless_refused(lambda: transfer.store.parts(self.key, upload_id)),
+            lambda: unless_refused(lambda: transfer.store.parts(self.key, upload_id)),
         )
         if isinstance(listed, StoreRefused):
             return recorded  # the completion fails if the store lacks one of them
@@ -412,7 +427,7 @@ class AbandonedUploads:
 
     async def _ask(self, key: str, action: str, request: Callable[[], T]) -> T:
         """Raises StoreRefused without setting the key aside, because its next upload may succeed."""
-        result = await self._transfer.caller.call(key, action, lambda: _unless_refused(request))
+        result = await self._transfer.caller.call(key, action, lambda: unless_refused(request))
         if isinstance(result, StoreRefused):
             raise result
         return result

@@ -80,7 +80,8 @@ class Publisher:
         self.differences = schedule.differences
         self.schedule = schedule
         self.transfer = transfer
-        self.writer = ObjectWriter(transfer, schedule.differences)
+        self.uploads = RunningUploads(transfer, self.start_task)
+        self.writer = ObjectWriter(transfer, schedule.differences, self.uploads)
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
         self.keeper = Keeper(schedule.book, names, site, self.safe)
         self.cuts = Cuts(transfer, schedule, site)
@@ -96,7 +97,6 @@ class Publisher:
         self.sending: dict[tuple[int, int], Sending] = {}  # versions, in a directory store
         self._is_directory = as_directory(transfer.store) is not None
         self.extra_steps = trio.Semaphore(int(transfer.caller.limiter.total_tokens) - 1)
-        self.uploads = RunningUploads(transfer, self.start_task)
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
         self._aborting = trio.Lock()
         self._swept: set[int] = set()  # the entries of uploads at which a drain has looked

@@ -2,6 +2,7 @@
 
 Invariants:
 - An intent goes when no round of this publisher works on it. A new owner has finished it before (fs.storage.intents).
+  The temporary objects that it may name go after it.
 - The parts of earlier owners go before the first round of a new one. A bucket does not show whose they are, so
   there the owner keeps a list of its uploads, and only those are aborted.
 - Spare objects without a record go in a drain, unless the safe checkpoint of a run that still exists needs them.
@@ -15,7 +16,15 @@ from functools import partial
 
 import trio
 
-from fs.storage.base import MANIFESTS, SPARE, ObjectStore, StoreError, StoreRefused, as_directory
+from fs.storage.base import (
+    MANIFESTS,
+    SPARE,
+    TEMPORARY,
+    ObjectStore,
+    StoreError,
+    StoreRefused,
+    as_directory,
+)
 from fs.storage.intents import read_intents, remove_intent
 from fs.storage.manifests import Manifest, list_records, read_record, write_record
 from fs.storage.ownership import OwnedStore, has_company
@@ -31,7 +40,7 @@ LISTED_PER_S = 500
 
 
 class Remains:
-    """The remains in the store of *transfer*. *running*: the keys of the intents of rounds."""
+    """The remains in the store of *transfer*. *running*: the keys of the intents and temporary objects of rounds."""
 
     def __init__(self, transfer: TransferContext) -> None:
         self.running: set[str] = set()
@@ -108,10 +117,22 @@ class Remains:
             ).items():
                 if key not in self.running:
                     await run_in_thread(remove_intent, store, key, intent, abandon_on_cancel=True)
+            if as_directory(store) is None:
+                await self._remove_temporary_objects()
         except StoreError as error:
             log.info("cannot remove the intents of interrupted uploads: %s", error)
             self.has_intents |= not isinstance(error, StoreRefused)
             self._due_s = trio.current_time() + self._backoff.next_s(refused=True)
+
+    async def _remove_temporary_objects(self) -> None:
+        store = self._transfer.store
+        page = await run_in_thread(
+            partial(store.list, TEMPORARY, deep=True), abandon_on_cancel=True
+        )
+        for listed in page.objects:
+            if listed.key not in self.running:
+                await run_in_thread(store.delete, listed.key, abandon_on_cancel=True)
+        self.has_intents |= page.next_token is not None
 
     async def remove_spares(self) -> None:
         store, objects = self._transfer.store, self._transfer.objects

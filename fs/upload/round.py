@@ -52,6 +52,7 @@ from fs.upload.staging import LOOK_S, RETRY_S, RoundOwner, Staging
 from fs.upload.switch import Switch
 
 BUSY_LOOK_S = 0.1  # between two looks at a save of many files, which shares the event loop
+CONFIRM_S = 2.0  # the new objects of a stage wait this long for others, to share a listing
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
 _PATH_TAKEN = UploadDecision(
     UploadAction.HOLD, "an object with a part of this path is deleted first"
@@ -70,6 +71,8 @@ class Round(Staging):
         self._refused_pointer = ""  # why the store does not delete one
         self._blocking: set[str] = set()  # keys that are deleted before new objects appear
         self._deleted: set[str] = set()
+        self._unconfirmed: list[str] = []  # new keys whose objects the store has yet to show
+        self._confirm_at_s = 0.0
         self._new_lines: dict[tuple[str, int], tuple[NewLines, Digests]] = {}
         self._is_moving = False  # then other objects stay until files have reached their new names
 
@@ -111,6 +114,7 @@ class Round(Staging):
             saved = plan.uploads if self._is_exact and choice.is_whole else []
             replaced = await publisher.deletions.replaced_by(spared, saved)
             if plan.uploads or plan.first or plan.last:
+                await self._complete_temporary(plan.uploads)
                 async with publisher.safe.changing(self._series):
                     if any(series.recovered_s >= self._began_s for series in self._series):
                         raise SnapshotOutdated
@@ -118,6 +122,7 @@ class Round(Staging):
                     await Switch(publisher, self, self._unit, replaced).run(plan)
                     if saved:
                         publisher.safe.note_cut(self._unit, cut_ns)
+                await self._temporary.delete()
             publisher.cuts.note_published(self._unit, choice)
             publisher.outputs.note_published(self._unit, cut_ns, plan.uploads)
             publisher.deletions.note_published(self._unit, spared, replaced)
@@ -343,9 +348,21 @@ class Round(Staging):
             keys = {step.key for stage in batch for step in stage}
             await self._transfer.record_intent(self._unit, sorted(keys))
             for stage in batch:
-                await run_stage(stage, self._publisher.extra_steps)
+                self._confirm_at_s = trio.current_time() + CONFIRM_S
+                try:
+                    await run_stage(stage, self._publisher.extra_steps)
+                finally:  # no pointer and no deletion may follow an object that is not shown
+                    await self._confirm()
         if stages:
             await self._transfer.record_intent(self._unit, [])
+
+    async def _confirm(self) -> None:
+        keys, self._unconfirmed[:] = self._unconfirmed.copy(), []
+        self._confirm_at_s = trio.current_time() + CONFIRM_S
+        if keys:
+            await self._writer.confirm(keys)
+            self._publisher.report_progress()
+            self._transfer.stored()
 
     def _stages_of(self, plan: Plan) -> list[Stage]:
         large_bytes = self._transfer.sizes.single_put_bytes
@@ -390,8 +407,10 @@ class Round(Staging):
 
     async def _put_or_skip(self, found: Difference) -> None:
         """Like `_put`, but the round goes on without a small file that nothing relies on."""
+        if trio.current_time() >= self._confirm_at_s:
+            await self._confirm()
         try:
-            await self._put(found)
+            await self._put(found, self._unconfirmed)
         except KeyRefused:
             if found.key not in self._order.side_files or may_hold_weights(found.key, found.size):
                 raise
@@ -403,8 +422,11 @@ class Round(Staging):
                 self._note_gone(found.key)
             raise
 
-    async def _put(self, found: Difference) -> None:
-        """Creates or replaces an object, by a copy inside the store if it has the contents already."""
+    async def _put(self, found: Difference, unconfirmed: list[str] | None = None) -> None:
+        """Creates or replaces an object, by a copy inside the store if it has the contents already.
+
+        *unconfirmed*: see `ObjectWriter.put`.
+        """
         assert found.new is not None
         key, new, attr = found.key, found.new, found.new.attr
         now = self._objects.get(key)
@@ -425,13 +447,15 @@ class Round(Staging):
                 await self._save_copy(now, check)
         try:
             if new.text is not None:
-                await self._writer.put(key, new, new.text, check)
+                await self._writer.put(key, new, new.text, check, unconfirmed)
             elif self._is_directory and key.endswith("/") and (old := self._renamed_from(found)):
                 await self._copy(key, new, old, check)  # with its ACLs
             elif stat.S_ISDIR(attr.mode):
                 await self._writer.put(key, new, b"", check)
             elif now is not None and now.has_contents_of(attr):
                 await self._copy(key, new, now, check)
+            elif key in self._temporary.objects:
+                await self._writer.copy(key, new, self._temporary.objects[key], check)
             elif (source := self._objects.copy_of(attr)) is not None:
                 await self._copy(key, new, source, check)
                 self._to_copy[attr.ino, attr.version] -= 1
@@ -442,7 +466,7 @@ class Round(Staging):
                 else:
                     await self._append(key, new, offset, check)
             else:
-                await self._writer.put(key, new, await self.read(key, attr), check)
+                await self._writer.put(key, new, await self.read(key, attr), check, unconfirmed)
         except (ObjectMissing, ObjectChanged, UploadMissing) as error:
             raise SnapshotOutdated from error
         self._has_changed = True
@@ -518,8 +542,15 @@ class Round(Staging):
     async def _complete(self, found: Difference, new: Version, check: Check) -> None:
         if (ready := await self.parts_of(found)) is None:
             raise SnapshotOutdated
-        await self._writer.complete(found.key, new, ready, check)
-        self._publisher.uploads.end(self._uploads[found.key])
+        upload = self._uploads[found.key]
+
+        def check_upload() -> None:
+            check()
+            if upload.ready is None:
+                raise SnapshotOutdated("another change of its key has voided the upload")
+
+        await self._writer.complete(found.key, new, ready, check_upload)
+        self._publisher.uploads.end(upload)
 
     def note_moved(self, found: Difference) -> None:
         """Notes that a file has come with its directory."""

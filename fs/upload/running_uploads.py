@@ -3,6 +3,7 @@
 Invariants:
 - A version has one upload for each key, however many rounds ask for it.
 - An early upload belongs to no round yet. It ends when its file is no longer due.
+- In a bucket, no upload outlives a change of its key, which makes it void (fs.storage.base).
 - A node works on a few files of a round at a time, and all nodes work at once.
 """
 
@@ -10,13 +11,15 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 
 import trio
 
 from fs.cache.pins import Pin
+from fs.storage.base import as_directory
 from fs.types import Attr
 from fs.upload.context import TransferContext
-from fs.upload.multipart import MultipartUpload
+from fs.upload.multipart import MultipartUpload, unless_refused
 
 # Another node reports only at a poll, so it needs enough short files for the time between two.
 SHORT_BYTES, SHORT_AT_ONCE = 64 << 20, 16
@@ -78,6 +81,29 @@ class RunningUploads:
             del versions[version]
             if not versions:
                 del self._by_key[upload.key]
+
+    async def abort_others(self, key: str, entry_id: int | None) -> bool:
+        """Aborts the uploads that a change of a key makes void. Returns whether it has waited for the store.
+
+        *entry_id*: the upload that makes the change. The others are aborted in the store at once, so that neither
+        the next elected node nor an intent can complete them.
+        """
+        transfer, table = self._transfer, self._transfer.multipart_table
+        if as_directory(transfer.store) is not None:
+            return False
+        for upload in list(self._by_key.get(key, {}).values()):
+            if upload.entry_id != entry_id:
+                upload.ready = None
+                self.end(upload)
+        void = [entry for entry in table.of_key(key) if entry.ino and entry.id != entry_id]
+        for entry in void:
+            table.abandon(entry.id)
+        for entry in void:
+            if entry.upload_id is not None:
+                abort = partial(transfer.store.abort, key, entry.upload_id)
+                action = "aborting the upload of"
+                await transfer.caller.call(key, action, partial(unless_refused, abort))
+        return bool(void)
 
     def end_early(self, is_due: Callable[[MultipartUpload], bool]) -> None:
         """Ends the early uploads that have failed, or that no round would take over."""

@@ -7,6 +7,7 @@ Invariants:
 - The parts of large files are sent from their close on. In a cluster that includes those for the next round: the nodes
   that end a save late would be idle until this one ends. Parts belong to one key, so this leaves out temporary names,
   and new names of the files of this round: the store copies those.
+- In a bucket, parts go to a temporary key if the round deletes their own key first (fs.upload.temporary_objects).
 - A directory store gets the contents of a version once. Its other names become hard links.
 """
 
@@ -19,7 +20,7 @@ import os
 import resource
 import stat
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import NamedTuple, Protocol
 
 import trio
@@ -60,6 +61,7 @@ from fs.upload.switch import SwitchOwner
 from fs.upload.synced_order import (
     must_precede,
 )
+from fs.upload.temporary_objects import TemporaryObjects
 
 RETRY_S = 0.1
 LOOK_S = 1.0
@@ -121,6 +123,7 @@ class Staging:
         self._objects = publisher.transfer.objects
         self._pins: dict[str, Pin] = {}
         self._uploads: dict[str, MultipartUpload] = {}
+        self._temporary = TemporaryObjects(publisher.transfer, publisher.remains)
         self._snapshot: Mapping[str, Difference] = {}
         self._open = CutSnapshots(publisher.outputs, unit)
         self._texts: set[str] = set()  # files of other nodes that were read as pointers
@@ -140,6 +143,7 @@ class Staging:
     def _close(self) -> None:
         self._open.close()
         self._order.close()
+        self._temporary.close()
         self._end_sending()
         self._publisher.schedule.uploading -= self._checkpoints
         for upload in self._uploads.values():
@@ -181,7 +185,7 @@ class Staging:
                     self._series |= publisher.safe.series_of([each.key])
                 if self._series:
                     publisher.safe.review(self._series)  # they may be due now
-                lost = await self._send_parts(plan.uploads)
+                lost = await self._send_parts(plan.uploads, {one.key for one in plan.first})
             if not lost:
                 return plan
             self._note_lost(lost)
@@ -395,7 +399,9 @@ class Staging:
         self._ended.set()
         self._ended = trio.Event()
 
-    async def _send_parts(self, uploads: list[Difference]) -> dict[str, UploadDecision]:
+    async def _send_parts(
+        self, uploads: list[Difference], deleted_first: Collection[str] = ()
+    ) -> dict[str, UploadDecision]:
         """Uploads the parts of large files, from all nodes at once. Returns the files whose contents were lost."""
         transfer, running = self._transfer, self._publisher.uploads
         lost: dict[str, UploadDecision] = {}
@@ -411,8 +417,11 @@ class Staging:
             return lost
 
         async def send(key: str) -> None:
-            upload = self._uploads.get(key) or running.start(key, left[key], self._pins.get(key))
-            self._uploads[key] = upload
+            if key not in self._uploads:
+                is_voided = key in deleted_first and not self._is_directory
+                target = self._temporary.add(key) if is_voided else key
+                self._uploads[key] = running.start(target, left[key], self._pins.get(key))
+            upload = self._uploads[key]
             with trio.CancelScope() as waits[key]:
                 await upload.done.wait()
             del waits[key], left[key]
@@ -421,6 +430,8 @@ class Staging:
                 lost[key] = BEING_WRITTEN
                 if upload.refusal is not None:
                     lost[key] = UploadDecision(UploadAction.HOLD, str(upload.refusal))
+                    if key in self._temporary:
+                        transfer.caller.postpone(key, "uploading", str(upload.refusal))
             if not left:
                 nursery.cancel_scope.cancel()
 
@@ -438,10 +449,10 @@ class Staging:
                 nursery.start_soon(self._queue_later_files, queues, versions, pause)
             while True:
                 await trio.sleep(LOOK_S)
-                for key, problem in list(transfer.caller.troubles.items()):
-                    if key not in waits:
-                        continue
+                for key in list(waits) if transfer.caller.troubles else ():
                     upload = self._uploads[key]
+                    if (problem := transfer.caller.troubles.get(upload.key)) is None:
+                        continue
                     gives_way = transfer.caller.gives_way(key, problem.reason, problem.since_ns)
                     if gives_way and not problem.permanent:  # another node may be retrying it
                         upload.refusal = transfer.caller.postpone(key, "uploading", problem.reason)
@@ -473,6 +484,8 @@ class Staging:
                 is_known = key in queued or key in self._snapshot
                 if found.new is None or is_known or found.is_output or has_temporary(key):
                     continue
+                if found.old_names and not self._is_directory:
+                    continue  # the deletion of the old index would void its parts
                 attr = found.new.attr
                 if (attr.ino, attr.version) not in sent and self._is_large(found):
                     queued.add(key)
@@ -514,18 +527,34 @@ class Staging:
     async def parts_of(self, found: Difference) -> CompletedParts | None:
         """Returns the parts that the store has of a file, if it goes in parts."""
         upload, new = self._uploads.get(found.key), found.new
-        if upload is None or upload.ready is None or new is None:
+        if upload is None or new is None:
             return None
-        pin = self._pins.get(found.key)
-        if pin is not None and not await self._is_unchanged(pin, upload.ready.digests.whole):
+        pin, ready = self._pins.get(found.key), upload.ready
+        if ready is None:
+            raise SnapshotOutdated("another change of its key has voided the upload")
+        if pin is not None and not await self._is_unchanged(pin, ready.digests.whole):
             self._note_gone(found.key)
             raise SnapshotOutdated
-        ready = upload.ready
         if not StoredObject.of_version(found.key, upload.attr).has_attributes_of(new.attr):
             ready = ready._replace(
                 is_resumed=True
             )  # it began before this round, and before a chmod
         return ready
+
+    async def _complete_temporary(self, uploads: list[Difference]) -> None:
+        """Creates the temporary objects of a plan. Raises KeyRefused, SnapshotOutdated."""
+
+        async def complete(found: Difference) -> None:
+            if found.new is not None and (ready := await self.parts_of(found)):
+                await self._temporary.complete(found.key, found.new.attr, ready)
+
+        files = [found async for found in in_slices(uploads) if found.key in self._temporary]
+        await for_each(files, complete, self._transfer.sizes.uploads)
+
+    def source_of(self, found: Difference) -> StoredObject | None:
+        """Returns an object from which the store can copy the new contents of a file."""
+        assert found.new is not None
+        return self._temporary.objects.get(found.key) or self._objects.copy_of(found.new.attr)
 
     def _note_gone(self, key: str) -> None:
         """Lets the next round keep a version of a file that has changed too early for this one."""

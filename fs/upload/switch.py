@@ -82,6 +82,8 @@ class StagedRound(Protocol):
 
     async def parts_of(self, found: Difference) -> CompletedParts | None: ...
 
+    def source_of(self, found: Difference) -> StoredObject | None: ...
+
     async def put_private_directories(self, key: str) -> None: ...
 
     def is_needed(self, found: StoredObject) -> bool: ...
@@ -509,7 +511,7 @@ class Switch:
         assert found.new is not None
         attr, change = found.new.attr, self._deletion(found)
         version, is_file = (attr.ino, attr.version), stat.S_ISREG(attr.mode)
-        if is_file and found.new.text is None and (source := self._objects.copy_of(attr)):
+        if is_file and found.new.text is None and (source := self._round.source_of(found)):
             sources: tuple[str, ...] = (
                 source.key,
                 spare_key(source.size, source.mtime_ns, source.key),

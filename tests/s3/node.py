@@ -27,4 +27,10 @@ async def finished(node: DurableNode, bucket: Bucket) -> None:
     await node.tidied()
     assert bucket.objects() == await node.tree()
     assert bucket.uploads() == []
-    assert node.transfer.caller.troubles == {}
+    with trio.move_on_after(DEADLINE_S):
+        while (
+            node.transfer.caller.troubles
+        ):  # a manifest follows its objects, and may still be retried
+            node.publisher.retry_now()
+            await trio.sleep(0.02)
+    assert node.transfer.caller.troubles == {}, node.transfer.caller.troubles

@@ -6,6 +6,8 @@ Invariants:
 - The HEAD request is left out only for new objects, after the service has shown that it checks If-None-Match
   for that operation. Ceph 16 checks it for a PUT, but not when it completes a multipart upload.
 - A weaker form of a condition is remembered only after a request has succeeded with it.
+- A completion that fails although its condition holds is void (fs.storage.base), and is not repeated without the
+  condition. Only a service that does this to `MAX_VOID` uploads in a row is taken to check conditions wrongly.
 """
 
 from __future__ import annotations
@@ -20,11 +22,13 @@ from fs.storage.base import (
     RequestUnsupported,
     StoreError,
     StoreRefused,
+    UploadMissing,
     require_etag,
 )
 from fs.storage.s3.boto3_client import S3Client, etag_text
 
 COMPLETE = "complete_multipart_upload"
+MAX_VOID = 3
 
 
 class ConditionalRequests:
@@ -33,6 +37,7 @@ class ConditionalRequests:
     def __init__(self, client: S3Client) -> None:
         self._client = client
         self._forms: dict[tuple[str, bool], int] = {}  # (operation, creates) -> first form to try
+        self._void_in_a_row = 0
         self.checks_absence: bool | None = None  # None: not tried yet
         self.checks_completions = False
 
@@ -48,7 +53,7 @@ class ConditionalRequests:
         require_etag(self._client.url + key, etag, expect)
 
     def send(self, operation: str, key: str, expect: str | None, **parameters: Any) -> Any:
-        """Sends one request and returns its answer. Raises KeyTaken."""
+        """Sends one request and returns its answer. Raises KeyTaken, UploadMissing."""
         if expect is None:
             return self._client.call(operation, key, **parameters)
         kind = operation, expect == ABSENT
@@ -62,12 +67,21 @@ class ConditionalRequests:
         for number, form in enumerate(forms[first:], first):
             try:
                 answer = self._client.call(operation, key, **(parameters | form))
-            except (ObjectChanged, ObjectMissing, RequestUnsupported):
+            except (ObjectChanged, ObjectMissing, RequestUnsupported) as error:
                 if not form:
                     raise
                 self.require(key, expect)
+                is_last = operation == COMPLETE and not forms[number + 1]
+                if is_last and isinstance(error, ObjectChanged):
+                    self._void_in_a_row += 1
+                    if self._void_in_a_row <= MAX_VOID:
+                        raise UploadMissing(
+                            f"{error}; the key changed during the upload"
+                        ) from error
             else:
                 self._forms[kind] = number
+                if operation == COMPLETE and form:
+                    self._void_in_a_row = 0
                 break
         return answer
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -57,7 +56,6 @@ LIMITS = Limits(
 )
 COPY_PART_BYTES = 512 << 20
 COPY_THREADS = 8
-MAX_DELETED = 4096
 PROBE_AFTER = (
     100  # completed uploads; the probe takes six requests, and may save one for each later upload
 )
@@ -90,7 +88,6 @@ class S3Store(S3Listing):
         self._extra = {name: value for name, value in extra.items() if value}
         self._symlinks = SymlinkMarkers(self._client, self._headers(OWNER_KEY))
         self._conditions = ConditionalRequests(self._client)
-        self._deleted: deque[str] = deque(maxlen=MAX_DELETED)
         self._completions = itertools.count()
         self._owner_version = ""  # of the owner record that was last read or written
         self._unmarked = UnmarkedSymlinks(self.head)
@@ -168,7 +165,6 @@ class S3Store(S3Listing):
         return self._info(key, self._client.call("head_object", key))
 
     def delete(self, key: str, expect: str | None = None) -> None:
-        self._deleted.append(key)
         with contextlib.suppress(ObjectMissing):
             try:
                 self._conditions.send("delete_object", key, expect)
@@ -266,10 +262,6 @@ class S3Store(S3Listing):
     ) -> str:
         if self._conditions.checks_absence and next(self._completions) == PROBE_AFTER:
             self._probe_completion()
-        if key in self._deleted:
-            # A pointer is deleted after its upload has begun. AWS then refuses a completion with a condition.
-            self._conditions.require(key, expect)
-            expect = None
         try:
             answer = self._conditions.send(
                 COMPLETE,

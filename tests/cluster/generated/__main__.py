@@ -10,9 +10,24 @@ import statistics
 import sys
 from collections import Counter, defaultdict
 
-from tests.cluster.generated.habits import FORCES
+from tests.cluster.generated.habits import FORCES, large_names
 from tests.cluster.generated.script import JobScript
-from tests.cluster.generated.simulated import LOSSES, simulate
+from tests.cluster.generated.simulated import LOSSES, RULES, passing_faults, simulate
+
+CRASHED = "A TRACEBACK"
+
+
+def compare_with_ceph(script, options, judgements):
+    """Says whether the job has its faults under Ceph's rules too."""
+    how = {"nodes": options.nodes, "is_one_unit": options.run}
+    own = {(place, fault) for place, one in judgements.items() for fault in one.faults}
+    for place, one in simulate(script, options.lose, rules="ceph", **how).items():
+        own -= {(place, fault) for fault in one.faults}
+    if not own:
+        return "also under Ceph's rules"
+    if options.lose == "all" and {fault for _, fault in own} <= passing_faults(script, **how):
+        return "also under Ceph's rules, at another moment"
+    return "ONLY UNDER AMAZON'S RULES"
 
 
 def main():
@@ -24,18 +39,31 @@ def main():
     parser.add_argument("--commit", action="store_true", help="declare the last file of each save")
     parser.add_argument("--force", choices=FORCES, help="leave the run no pause for a cut")
     parser.add_argument("--run", action="store_true", help="cut the whole mount, as `run` does")
+    parser.add_argument("--rules", choices=RULES, default="amazon", help="of the bucket")
+    parser.add_argument("--small", action="store_true", help="no index or pointer above 64 KiB")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     gc.freeze()
-    places, is_traced = defaultdict(list), options.end is None
+    places, verdicts, is_traced = defaultdict(list), Counter(), options.end is None
     for seed in range(options.first, options.end or options.first + 1):
-        script = JobScript(seed, has_commit=options.commit, force=options.force)
+        chosen = {"force": options.force} | ({} if options.small else large_names(seed))
+        script = JobScript(seed, has_commit=options.commit, **chosen)
         if is_traced:
             print(vars(script.habits))
-        for place, one in simulate(
-            script, options.lose, options.nodes, is_traced=is_traced, is_one_unit=options.run
-        ).items():
+        how = {"is_traced": is_traced, "is_one_unit": options.run, "rules": options.rules}
+        try:
+            judgements = simulate(script, options.lose, options.nodes, **how)
+            if options.rules == "amazon" and any(one.faults for one in judgements.values()):
+                verdicts[verdict := compare_with_ceph(script, options, judgements)] += 1
+                print(f"{seed}: {verdict}")
+        except Exception as error:
+            if is_traced:
+                raise
+            verdicts[CRASHED] += 1
+            print(f"{seed}: {CRASHED}: {error!r}"[:300], flush=True)
+            continue
+        for place, one in judgements.items():
             places[place].append(one)
             if one.faults or is_traced:
                 print(f"{seed}, {place}, {script.habits.layout}: {one}"[:300], flush=True)
@@ -45,7 +73,9 @@ def main():
         print(
             f"{place}: {len(found)} jobs, {statistics.fmean(lost or [0]):.2f} saves lost, {faults}"
         )
-    return any(one.faults for found in places.values() for one in found)
+    for verdict, count in verdicts.items():
+        print(f"{count} jobs with faults: {verdict}")
+    return bool(verdicts) or any(one.faults for found in places.values() for one in found)
 
 
 if __name__ == "__main__":

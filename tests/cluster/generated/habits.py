@@ -3,6 +3,7 @@
 import itertools
 import json
 import posixpath
+import random
 
 from tests.cluster.generated.trees import Contents
 
@@ -12,6 +13,16 @@ LAYOUTS = {"directories": 4, "files": 2, "fixed": 3, "swap": 1, "slots": 1, "inc
 # Why a run has no pause: other jobs always write weights in it, or its files must leave the RAM at once.
 FORCES = "sweep", "ram"
 DELTAS = 3  # saves from one base of an incremental job to the next
+INDEXES = ".metadata", "model.safetensors.index.json"
+
+
+def large_names(seed):
+    """Returns habits with which half of the jobs have a marker or a pointer above 64 KiB, such as the index of DCP."""
+    choice = random.Random(f"large names {seed}").choice
+    size = choice((70_000, 70_000, 70_000, 1_100_000, 1_100_000, 8_400_000))
+    index = {"end": "marker", "marker": choice(INDEXES), "end_bytes": size}
+    pointer = {"end": "pointer", "pointer": "resume.json", "end_bytes": size}
+    return choice(({}, {}, {}, {}, index, index, index | {"layout": "fixed"}, pointer))
 
 
 class JobHabits:
@@ -54,6 +65,7 @@ class JobHabits:
         self.samplers = pick(0, 0, 0, 0, 0, 2)  # further processes, never quiet together
         self.persist = pick(*6 * ["always"], "latest", "every 2nd")
         self.force = None
+        self.end_bytes = 0  # the size of a marker or a pointer, if it is large
         vars(self).update(chosen)
         self._remove_contradictions()
 
@@ -126,10 +138,13 @@ class JobHabits:
         names = [path.removeprefix(self.home) for path in self.files(save)]
         target = names[0] if self.layout == "files" else self.label(save)
         if self.layout == "incremental":
-            return Contents(json.dumps({"step": save * self.stride, "files": names}))
+            return self.json_of({"step": save * self.stride, "files": names})
         if self.pointing == "symlink":
             return Contents(target, form="link")
-        return Contents(json.dumps({"path": target}) if "." in self.pointer else target + "\n")
+        return self.json_of({"path": target}) if "." in self.pointer else Contents(target + "\n")
+
+    def json_of(self, fields):
+        return Contents(json.dumps(fields), form="json", size=self.end_bytes)
 
     def load(self, tree):
         """Returns the save from which the job resumes (0: it starts anew), ERROR or MIXTURE."""

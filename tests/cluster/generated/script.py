@@ -1,6 +1,5 @@
 """Turns a seed into the calls of a job, and the moment of its failure."""
 
-import json
 import posixpath
 import random
 
@@ -19,6 +18,7 @@ class JobScript:
         self.habits = habits = JobHabits(rng, has_commit=has_commit, **chosen)
         self.processes = habits.ranks + habits.samplers
         self.save_bytes = sum(contents.size for contents, _ in habits.files(1).values())
+        self.save_bytes += habits.end_bytes
         self.calls, self._tree, self._now_s = [], {}, 0.0
         self._begins_s, self._ends_s, self._phases = {}, {}, {}
         self._write_s = pause_s * rng.uniform(0.01, 0.03)
@@ -106,8 +106,8 @@ class JobScript:
     def _publish(self, save, label):
         habits, home = self.habits, self.habits.home
         if habits.end == "marker":
-            text = json.dumps({"complete": True, "time": 1.7e9 + save})
-            contents = Contents(text) if "." in habits.marker else EMPTY
+            fields = {"complete": True, "time": 1.7e9 + save}
+            contents = habits.json_of(fields) if "." in habits.marker else EMPTY
             self._write(habits.marker_of(label), contents, is_renamed=habits.renames == "file")
         if habits.layout == "swap" and save > 1:
             self._call("rename", home + "current", home + "previous")

@@ -3,6 +3,7 @@
 import os
 import random
 
+from fs.storage.base import HIDDEN
 from tests.cluster.generated.oracle import StateOracle
 from tests.cluster.generated.trees import DIRECTORY, UNREADABLE
 from tests.support.virtual import network
@@ -10,38 +11,78 @@ from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
 
 LOSSES = "all", "one", "job", "nothing"
-PEERS_FASTER = 10  # than the store
+RULES = "amazon", "ceph"
+VOID_COMPLETION, FALSELY_DURABLE = "completes a void upload", "durable, but not in the bucket"
+PEERS_FASTER = COPIES_FASTER = 10  # than the store
 RESTART_S, PATIENCE_S = 20, 40
 
 
-def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False):
+def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False, rules="amazon"):
     """Returns a judgement for each place in which a restarted job could look. *is_one_unit*: as under `run`."""
     nodes = nodes or (3 if loss == "one" else 1)
     done = len(script.calls) if loss == "nothing" else script.stop
-    views = run(
-        lambda cluster: _Play(cluster, script).run(loss, nodes, done, is_one_unit),
-        seed=script.seed,
-        has_store=True,
-        is_traced=is_traced,
-        rules=[rule] if (rule := script.habits.rule()) else [],
-        **({"cluster": ""} if nodes == 1 else {}),
-    )
+    of_bucket = set()
+
+    async def story(cluster):
+        cluster.store.is_like_ceph = rules == "ceph"
+        return await _Play(cluster, script, of_bucket).run(loss, nodes, done, is_one_unit)
+
+    views = _run(story, script, nodes, is_traced=is_traced, has_weather=rules == "amazon")
     oracle = StateOracle(script)
-    return {place: oracle.judge(oracle.identify(found), done) for place, found in views.items()}
+    judged = {place: oracle.judge(oracle.identify(found), done) for place, found in views.items()}
+    next(iter(judged.values())).faults.extend(sorted(of_bucket))
+    return judged
+
+
+def passing_faults(script, nodes=None, *, is_one_unit=False):
+    """Returns the faults that the bucket has at any moment of a whole job, under Ceph's rules.
+
+    Amazon's errors and slow copies shift the uploads, so the same loss hits another moment of them.
+    """
+    oracle, faults, nodes = StateOracle(script), set(), nodes or 1
+
+    async def story(cluster):
+        store, play, judged = cluster.store, _Play(cluster, script, set()), {}
+        store.is_like_ceph = True
+
+        def judge():
+            etags = {
+                key: one.etag for key, one in store._objects.items() if not key.startswith(HIDDEN)
+            }
+            if etags != judged:
+                judged.clear()
+                judged.update(etags)
+                tree = oracle.identify({key: store._objects[key].data for key in etags})
+                faults.update(oracle.judge(tree, play.done).faults)
+
+        cluster.on_store_request = judge
+        await play.run("all", nodes, len(script.calls) - 1, is_one_unit)
+
+    _run(story, script, nodes, is_traced=False)
+    return faults
+
+
+def _run(story, script, nodes, **options):
+    rules = [rule] if (rule := script.habits.rule()) else []
+    options |= {"cluster": ""} if nodes == 1 else {}
+    return run(story, seed=script.seed, has_store=True, rules=rules, **options)
 
 
 class _Play:
-    def __init__(self, cluster, script):
-        self._cluster, self._script = cluster, script
+    def __init__(self, cluster, script, faults):
+        """*faults*: a set, which gets those of the bucket."""
+        self._cluster, self._script, self._faults = cluster, script, faults
+        self._bytes_per_s = script.save_bytes / (script.habits.upload * script.pause_s)
+        cluster.network.copy_bytes_per_s = COPIES_FASTER * self._bytes_per_s
         self._files = {}
+        self.done = 0  # calls
         self._is_slow = True
         cluster.network.transfer = self._transfer
 
     async def _transfer(self, link, size):
         """Sends slices, so that transfers share a link, and end with their node."""
         cluster, script, worker = self._cluster, self._script, network.current.get()
-        bytes_per_s = script.save_bytes / (script.habits.upload * script.pause_s)
-        bytes_per_s *= PEERS_FASTER if link == network.PEERS else 1
+        bytes_per_s = self._bytes_per_s * (PEERS_FASTER if link == network.PEERS else 1)
         while size > network.UNMETERED_BYTES and worker.is_alive and self._is_slow:
             async with cluster.network._in_use[link]:
                 if self._is_slow:
@@ -67,13 +108,30 @@ class _Play:
             now_s = call.at_s
             cluster.trace("job:", call.process, call.kind, call.path, call.argument or "")
             await self._make(processes[call.process], call)
+            self.done += 1
         await cluster.sleep(max(0, script.fails_at_s - now_s))
+        self._check_bucket()
         await self._end(loss, nodes, processes)
         await cluster.sleep(RESTART_S)
         if loss in ("one", "job"):
             return {"mount": await self._read(cluster.reachable()[0])}
         stored = {key: one.data for key, one in cluster.store._objects.items()}
         return {"store": stored, "new mount": await self._read(await cluster.add(cluster=""))}
+
+    def _check_bucket(self):
+        """Compares the bucket with the records of its uploader. `wait` and an orderly end would repair it."""
+        store = self._cluster.store
+        if store.void_completions:
+            self._faults.add(VOID_COMPLETION)
+        for node in self._cluster.reachable():
+            if len(self._cluster.nodes) > 1 and not node.is_elected:
+                continue
+            objects = node.parts.uploads.transfer.objects
+            for row in objects.all():
+                found = store._objects.get(row.key)
+                is_wrong = row.etag and row.etag != (found and found.etag)
+                if is_wrong and not objects.is_unsure(row.key):
+                    self._faults.add(FALSELY_DURABLE)
 
     async def _end(self, loss, nodes, processes):
         self._cluster.trace("lost:", loss)
@@ -100,6 +158,7 @@ class _Play:
                 if self._script.habits.log == "append":
                     await process.close(files.pop(path))
             case "wait":
+                self._check_bucket()
                 assert not (await process.node.ask("wait", "", timeout_s=3000.0)).timed_out
             case "rename":
                 await process.rename(path, call.argument)

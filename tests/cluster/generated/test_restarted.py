@@ -16,6 +16,7 @@ from tests.cluster.generated.trees import read_directory
 from tests.mount.run.lib import JobSite
 from tests.s3.bucket import PREFIX, Bucket
 from tests.support.services import s3_faults
+from tests.support.services.amazon import AmazonBucket
 from tests.support.services.rgw import REGION
 from tests.support.slow_directory import MIB, SlowDirectory
 from tests.support.waiting import wait_until
@@ -41,7 +42,7 @@ def slow_bucket(request, base, bytes_per_s):
     rgw, proxy, patch = map(request.getfixturevalue, ("rgw", "proxy", "monkeypatch"))
     for name, value in rgw.credentials_env().items():
         patch.setenv(name, value)
-    bucket = Bucket(rgw)
+    bucket, proxy.amazon = Bucket(rgw), AmazonBucket(rgw, request.node.name)
     proxy.inject(s3_faults.slow(bytes_per_s=bytes_per_s), times=None)
     options = (
         f"--durable s3://{bucket.name}/{PREFIX} --s3-endpoint {proxy.url} --s3-region {REGION}"

@@ -3,9 +3,10 @@
 import pytest
 
 from fs.upload.cuts import Cuts
-from tests.cluster.generated.habits import ERROR, FORCES, MIXTURE
+from tests.cluster.generated.habits import ERROR, FORCES, MIXTURE, large_names
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.simulated import LOSSES, simulate
+from tests.support.tiers import mostly_long
 
 pytestmark = pytest.mark.slow
 
@@ -30,6 +31,20 @@ def case(loss, seed):
 def test_failure_leaves_a_state_that_the_run_has_had(loss, seed):
     judgements = simulate(JobScript(seed), loss)
     assert {place: one for place, one in judgements.items() if one.faults} == {}
+
+
+@pytest.mark.parametrize("seed", mostly_long((7, 10, 16, 20, 21, 25), 10))
+def test_overwritten_large_index_reaches_amazons_bucket(seed):
+    judgements = simulate(JobScript(seed, **large_names(seed)), "all")
+    assert {place: one for place, one in judgements.items() if one.faults} == {}
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="the keeper puts files of other directories into a manifest")
+def test_manifest_is_written_after_a_kill_with_a_large_pointer():
+    script = JobScript(200167, **large_names(200167))
+    script.stop = len(script.calls) - 1
+    simulate(script, "job", rules="ceph")
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ HEAD_BYTES = 2000  # hold the text of any contents
 
 
 class Contents(NamedTuple):
-    """*form*: a suffix, "text" or "link". *save*: 0 if a loader takes no state from it."""
+    """*form*: a suffix, "text", "json" or "link". *save*: 0 if a loader takes no state from it."""
 
     text: str
     save: int = 0
@@ -24,8 +24,8 @@ class Contents(NamedTuple):
     size: int = 0
 
     def as_bytes(self):
-        if not self.size:
-            return self.text.encode()
+        if not self.size or self.form == "json":
+            return self.text.encode().ljust(self.size)
         block = (self.text.encode() + random.Random(self.text).randbytes(1000))[:1000]
         body = block * (self.size // 1000)
         if self.form == ".safetensors":

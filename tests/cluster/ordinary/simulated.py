@@ -71,7 +71,9 @@ def simulate(program, site, *, is_traced=False):
 
     alone = {"cluster": ""} if site.nodes == 1 else {}
     with tempfile.TemporaryDirectory(dir="/dev/shm") as top:
-        return run(story, seed=program.seed, has_store=True, is_traced=is_traced, **alone)
+        return run(
+            story, seed=program.seed, has_store=True, is_traced=is_traced, has_weather=True, **alone
+        )
 
 
 class _ProgramPlay:

@@ -171,7 +171,14 @@ def run_kill(seed, *, is_traced=False):
         return result
 
     has_store, bytes_per_s = rng.random() < 1 / 2, rng.choice([math.inf, FILE_BYTES * 1.5])
-    return run(timed, seed=seed, has_store=has_store, bytes_per_s=bytes_per_s, is_traced=is_traced)
+    return run(
+        timed,
+        seed=seed,
+        has_store=has_store,
+        bytes_per_s=bytes_per_s,
+        is_traced=is_traced,
+        has_weather=True,
+    )
 
 
 if __name__ == "__main__":

@@ -150,7 +150,9 @@ def run_ledger(seed, *, is_traced=False):
         found = await tree_of(rng.choice([each for each in nodes if each is not node]))
         return sorted(key for key in files | found if files.get(key) != found.get(key, b""))
 
-    return run(story, seed=seed, has_store=rng.random() < 1 / 2, is_traced=is_traced)
+    return run(
+        story, seed=seed, has_store=rng.random() < 1 / 2, is_traced=is_traced, has_weather=True
+    )
 
 
 def report(trial, first, last=None):

@@ -379,7 +379,7 @@ def test_the_elected_node_only_completes_a_new_file(with_tables):
         await b.write("model", DATA)
         await site.until_stored("model")
         await site.until_tidy()
-        assert site.requests["a", "model"] == ["complete"]
+        assert site.requests["a", "model"] == ["complete", "head"]
         assert not site.requests["a", table_key("model")] and has_table(site, "model")
         assert not b.parts.uploads.transfer.multipart_table.count()
 

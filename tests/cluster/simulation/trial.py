@@ -219,6 +219,7 @@ def run_trial(case, *, is_traced=False):
             has_store=bool(speed.nth),
             bytes_per_s=CHECKPOINT_BYTES * len(layout.roots) / copy_s,
             is_traced=is_traced,
+            has_weather=True,
             rules=[{"path": "**", "persist": _persist(case)}] if speed.nth > 1 else [],
             read_timeout_s=60 + 3 * copy_s,  # a whole file is one block here
         )

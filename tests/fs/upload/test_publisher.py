@@ -291,7 +291,7 @@ def test_a_rewrite_during_an_upload_uploads_both_versions(
 def test_persist_does_not_abort_the_upload_of_an_old_version(
     tmp_path: Path, store: MemoryStore
 ) -> None:
-    """An aborted upload would restart its round again and again."""
+    """An aborted upload would restart its round again and again. Only the change of its key makes it void."""
 
     def called(point: str) -> None:
         if point == "put_part before":
@@ -306,7 +306,8 @@ def test_persist_does_not_abort_the_upload_of_an_old_version(
             await node.write("f", b"2" * (3 * MIB))
             await node.durable.persist("f")
             await node.drained()
-            assert node.publisher.progress().aborted_uploads == 0
+        calls = [call.operation for call in store.plan.calls if call.key == "f"]
+        assert calls.count("start") == 2 and "abort" not in calls[: calls.index("start", 2)]
         assert contents(store) == {"f": b"2" * (3 * MIB)}
         node.close()
 

@@ -80,7 +80,6 @@ def test_file_waits_until_the_foreign_object_is_removed(tmp_path, name) -> None:
 @pytest.mark.parametrize("loss", ["answer", "worker", "publishing node"])
 def test_copy_that_changes_the_etag_loses_no_file(tmp_path, loss) -> None:
     store = filled({"d/x": b"only copy"})
-    store.copies_keep_etags = False
 
     async def main() -> None:
         node = DiscoveryNode(tmp_path, store)

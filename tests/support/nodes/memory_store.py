@@ -6,6 +6,8 @@ Invariants:
   error "after", the call was executed although the client got an error.
 - It refuses what S3 refuses (too small parts, too long keys and metadata), so that code which works here also works
   with S3.
+- By default it follows Amazon's user guide where Ceph differs. Writes to a key are ordered by their start, so a
+  multipart upload is void once its key has changed. Each write gives a new ETag, as with SSE-KMS.
 """
 
 from __future__ import annotations
@@ -67,6 +69,7 @@ class _Upload(NamedTuple):
     meta: dict[str, str]
     started_ns: int
     parts: dict[int, _Object]
+    overtaken_by: list[str]  # the operations that have changed its key since its start
 
 
 def _with_faults(method: Method) -> Method:
@@ -95,16 +98,19 @@ class MemoryStore:
         min_part_bytes: int = 5 << 20,
         page_size: int = 1000,
         now_ns: Callable[[], int] = time.time_ns,
+        is_like_ceph: bool = False,
     ) -> None:
         self.limits = Limits(min_part_bytes, 10_000, 5 << 30, 1024)
         self.plan = plan or FaultPlan()
         self.page_size = page_size
-        self.copies_keep_etags = True  # as in Ceph; AWS may change them
+        self.is_like_ceph = is_like_ceph
+        self.void_completions: list[str] = []  # the keys, also if a condition has refused it
         self.history: list[Change] = []
         self._now_ns = now_ns
         self._lock = threading.Lock()
         self._numbers = itertools.count(1)
         self._calls = itertools.count(1)
+        self._writes = itertools.count(1)
         self._objects: dict[str, _Object] = {}
         self._sorted: list[str] | None = []
         self._uploads: dict[str, _Upload] = {}
@@ -128,7 +134,7 @@ class MemoryStore:
     def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
         data = _all_of(body)
         self._require(key, expect)
-        return self._set("put", key, data, meta, _md5(data))
+        return self._set("put", key, data, meta, self._etag_of(data))
 
     @_with_faults
     def head(self, key: str) -> ObjectInfo:
@@ -141,6 +147,7 @@ class MemoryStore:
             del self._objects[key]
             self._sorted = None
             self.history.append(Change("delete", key, ""))
+        self._overtake("delete", key)
 
     @_with_faults
     def read(self, key: str, max_bytes: int) -> tuple[bytes, ObjectInfo]:
@@ -168,7 +175,7 @@ class MemoryStore:
     def start(self, key: str, meta: Meta, part_bytes: int) -> str:
         self._check(key, meta)
         upload_id = f"upload-{next(self._numbers)}"
-        self._uploads[upload_id] = _Upload(key, dict(meta), self._now_ns(), {})
+        self._uploads[upload_id] = _Upload(key, dict(meta), self._now_ns(), {}, [])
         return upload_id
 
     @_with_faults
@@ -176,7 +183,7 @@ class MemoryStore:
         data = _all_of(body)
         if not 1 <= number <= self.limits.max_parts:
             raise StoreRefused(f"{self.url(key)}: there is no part {number}")
-        etag = _md5(data)
+        etag = self._etag_of(data)
         self._upload(key, upload_id).parts[number] = _Object(data, {}, etag, self._now_ns())
         return etag
 
@@ -186,6 +193,10 @@ class MemoryStore:
     ) -> str:
         upload = self._upload(key, upload_id)
         self._require(key, expect)
+        if upload.overtaken_by:
+            self.void_completions.append(key)
+            if expect is not None:
+                raise UploadMissing(f"{self.url(key)}: ConditionalRequestConflict (HTTP 409)")
         numbers = [number for number, _ in parts]
         if numbers != sorted(set(numbers)) or not numbers:
             raise UploadMissing(f"{self.url(key)}: the parts are not in order")
@@ -198,6 +209,8 @@ class MemoryStore:
         etag = f"{_md5(''.join(part.etag for part in chosen).encode())}-{len(chosen)}"
         data = b"".join(part.data for part in chosen)
         del self._uploads[upload_id]
+        if upload.overtaken_by:
+            return etag  # with status 200, and without an object
         return self._set("complete", key, data, upload.meta, etag)
 
     @_with_faults
@@ -225,7 +238,7 @@ class MemoryStore:
     ) -> str:
         found = self._get(source, etag)
         self._require(key, expect)
-        etag = found.etag if self.copies_keep_etags else f"copy-{next(self._numbers)}"
+        etag = found.etag if self.is_like_ceph else self._etag_of(b"")
         return self._set("copy", key, found.data, {**foreign_metadata(found.meta), **meta}, etag)
 
     # listings
@@ -268,6 +281,14 @@ class MemoryStore:
 
     # helpers
 
+    def _etag_of(self, data: bytes) -> str:
+        return _md5(data if self.is_like_ceph else b"%d" % next(self._writes))
+
+    def _overtake(self, operation: str, key: str) -> None:
+        for upload in () if self.is_like_ceph else self._uploads.values():
+            if upload.key == key:
+                upload.overtaken_by.append(operation)
+
     def _require(self, key: str, expect: str | None) -> None:
         require_etag(
             self.url(key), self._objects[key].etag if key in self._objects else ABSENT, expect
@@ -286,6 +307,7 @@ class MemoryStore:
             self._sorted = None
         self._objects[key] = _Object(data, dict(meta), etag, self._now_ns())
         self.history.append(Change(operation, key, etag))
+        self._overtake(operation, key)
         return etag
 
     def _get(self, key: str, etag: str | None = None) -> _Object:

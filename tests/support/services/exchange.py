@@ -34,6 +34,7 @@ class Exchange:
     client: Stream
     connection: Connection
     _body: Iterator[bytes] | None = field(default=None, repr=False)
+    _answer: bytes | None = field(default=None, repr=False)  # replaces the body of the response
 
     def body(self) -> Iterator[bytes]:
         """Reads the request's body from the last position. Sends "100 Continue" if the client waits for it."""
@@ -61,10 +62,16 @@ class Exchange:
         return answer
 
     def _forward(self, head: Head | None, body: Iterable[bytes] | None) -> Head:
+        if self.proxy.amazon is None:
+            return self.send_upstream(head or self.head, body)
+        return self.proxy.amazon.forward(self, head or self.head, body)
+
+    def send_upstream(self, head: Head, body: Iterable[bytes] | None) -> Head:
+        """Like `forward`, without Amazon's rules."""
         upstream = self.connection.upstream()
         # the store may have answered without reading the whole body
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            upstream.send((head or self.head).without("expect").encode())
+            upstream.send(head.without("expect").encode())
             for piece in self.body() if body is None else body:
                 upstream.send(piece)
         return self.answer_of_store()
@@ -81,7 +88,22 @@ class Exchange:
         """Reads the body of the store's response."""
         if self.head.first.startswith("HEAD ") or answer.status() in (204, 304):
             return iter(())
+        if self._answer is not None:
+            return iter([self._answer])
         return self.connection.upstream().body(answer.body_bytes())
+
+    def read_answer(self, answer: Head) -> bytes:
+        """Reads the whole body of the response, without the framing of chunks."""
+        raw, text = b"".join(self.answer_body(answer)), b""
+        while answer.body_bytes() is None and (size := int(raw.partition(b"\r\n")[0], 16)):
+            rest = raw.partition(b"\r\n")[2]
+            text, raw = text + rest[:size], rest[size + 2 :]
+        return text if answer.body_bytes() is None else raw
+
+    def replace_answer(self, answer: Head, body: bytes) -> Head:
+        """Gives the response another body. Returns its head."""
+        self._answer = body
+        return answer.without("transfer-encoding").plus(Content_Length=str(len(body)))
 
     def relay(self, answer: Head, body: Iterable[bytes] | None = None) -> None:
         """Sends the store's response to the client, optionally with another body."""

@@ -8,6 +8,7 @@
 
 Invariants: a request without a fault reaches the store unchanged, including the Host header, so the store checks its
 signature. `requests` contains every request in order of arrival, with its result.
+Writes are ordered as by Amazon S3 (tests.support.services.amazon); `proxy.amazon = None` leaves that to Ceph.
 Faults are functions of an Exchange. Tests can use those in tests.support.services.s3_faults or write their own.
 """
 
@@ -24,6 +25,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
+from tests.support.services.amazon import WriteOrder
 from tests.support.services.exchange import LINGER_S, Ended, Exchange, Fault
 from tests.support.services.http_wire import Head, Stream
 from tests.support.services.s3_requests import Request, request_of
@@ -78,6 +80,7 @@ class FaultProxy:
     ) -> None:
         self.tls = tls
         self.upstream = ("127.0.0.1", port)
+        self.amazon: WriteOrder | None = WriteOrder()
         self.requests: list[Request] = []
         self.errors: list[str] = []  # errors of the proxy itself; tests check that there are none
         # called after each visible change of the bucket, while no other change runs

@@ -58,6 +58,7 @@ from tests.support.virtual.network import (
     knock,
 )
 from tests.support.virtual.node import Node
+from tests.support.virtual.weather import AmazonWeather
 
 LEASE_S = Settings().lease_s
 ARENA_BYTES = 1 << 30
@@ -246,11 +247,12 @@ def run(
     has_store: bool = False,
     bytes_per_s: float = math.inf,
     is_traced: bool = True,
+    has_weather: bool = False,
     **settings: Any,
 ) -> Any:
     """Runs *story* with an empty cluster, and returns its result. Fails if a node has logged a traceback.
 
-    *settings*: of all nodes. With `cluster=""`, each is a single mount.
+    *settings*: of all nodes. With `cluster=""`, each is a single mount. *has_weather*: see AmazonWeather.
     """
     defaults = {"cluster": "etcd://127.0.0.1/virtual", "insecure_loopback": True, "scrub_mib_s": 0}
     settings = defaults | ({"durable": "s3://bucket"} if has_store else {}) | settings
@@ -269,6 +271,7 @@ def run(
 
     with tempfile.TemporaryDirectory(dir="/dev/shm" if os.path.isdir("/dev/shm") else None) as top:
         network = Network(clock, rng, bytes_per_s)
+        network.weather = AmazonWeather(seed, clock.current_time) if has_weather else None
         cluster = Cluster(Path(top), network, rng, settings, is_traced=is_traced)
         try:
             with _replacing(cluster):

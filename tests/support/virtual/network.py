@@ -24,8 +24,10 @@ from replicator.probes import SILENCE_S, Knock
 from replicator.transport import messages
 from replicator.transport.peer_client import CONNECT_S, TCP_CONNECT_S
 from tests.support.nodes.etcd_model import EtcdModel
+from tests.support.nodes.memory_store import MemoryStore
 from tests.support.virtual.clock import VirtualClock
 from tests.support.virtual.processes import Worker, block_on, current
+from tests.support.virtual.weather import COPY_BYTES_PER_S, AmazonWeather
 
 ETCD, PEERS, STORE = LINKS = "etcd", "peers", "store"
 STORE_TIMEOUT_S = 5.0
@@ -52,6 +54,8 @@ class Network:
         self.etcd = EtcdServer(clock)
         self.delays_s = dict.fromkeys(LINKS, 0.0)  # of each answer
         self.store_hangs_until_s = 0.0  # as a hard mount does: its requests never time out
+        self.weather: AmazonWeather | None = None
+        self.copy_bytes_per_s = COPY_BYTES_PER_S  # in that weather
         self._rng = rng
         self._in_use = {PEERS: trio.Lock(), STORE: trio.Lock()}
 
@@ -435,7 +439,15 @@ class RemoteStore:
             body = {"put": 1, "append": 1, "put_part": 3, "read_into": 2}.get(name)
             block_on(travel, 0 if body is None else len(args[body]))
             try:
-                return method(*args, **options)
+                if network.weather is None or not isinstance(self._store, MemoryStore):
+                    return method(*args, **options)
+                network.weather.before(name)
+                if name == "copy" and (source := self._store._objects.get(args[0])):
+                    block_on(network.clock.sleep, len(source.data) / network.copy_bytes_per_s)
+                    block_on(travel, 0)
+                result = method(*args, **options)
+                network.weather.after(name)
+                return result
             finally:
                 self._on_request()
                 block_on(travel, 0)
