@@ -133,8 +133,11 @@ def test_failed_copy_in_parts_leaves_no_upload(
     data = os.urandom(12 * MIB)
     etag = bucket.put("there", data)
     for operation in ("upload_part_copy", "complete_multipart_upload"):
-        proxy.inject(s3_faults.error_in_success(stored=False), operation=operation)
-        with pytest.raises(StoreError) as caught:
+        fault = s3_faults.error_in_success(stored=False)
+        with (
+            proxy.inject(fault, operation=operation, times=None),
+            pytest.raises(StoreError) as caught,
+        ):
             store.copy("there", "new", META, etag)
         assert type(caught.value) is StoreError
         assert bucket.uploads() == []

@@ -17,13 +17,14 @@ from fs.errors import CkptfsError
 # CopyObject copies at most MAX_COPY_BYTES; the parts of a larger copy have at least MIN_COPY_BYTES.
 # https://docs.aws.amazon.com/AmazonS3/latest/API/API_CopyObject.html
 MIN_COPY_BYTES, MAX_COPY_BYTES = 5 << 20, 5 << 30
+COPY_PART_BYTES = 32 << 20  # half a second of one request to Amazon S3
 _WHEN = "when_required|when_supported"
 
 # Allowed values of the options: a regular expression, and its description for the error message.
 _FORMATS = {
     "endpoint_url": (r"(https?://[^\s/?#]+/?)?", "http://HOST[:PORT] or https://HOST[:PORT]"),
     "region": (r"[A-Za-z0-9-]*", "letters, digits and '-'"),
-    "storage_class": (r"[A-Z0-9_]*", "in capitals, for example STANDARD_IA"),
+    "storage_class": (r"[A-Z0-9_]*", "in capitals, for example STANDARD"),
     "addressing_style": ("auto|path|virtual", "one of 'auto', 'path', 'virtual'"),
     "sse": ("(AES256|aws:kms|aws:kms:dsse)?", "'AES256', 'aws:kms', 'aws:kms:dsse' or empty"),
     "request_checksum_calculation": (_WHEN, "'when_required' or 'when_supported'"),
@@ -68,7 +69,7 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = ""
     sse_kms_key_id: Annotated[str, _doc("ID of the key for `aws:kms`")] = ""
     storage_class: Annotated[
-        str, _doc("storage class of uploaded objects, for example `STANDARD_IA`")
+        str, _doc("storage class of uploaded objects; `STANDARD_IA` bills a deleted one for 30 days")
     ] = ""
     request_checksum_calculation: Annotated[
         str,
@@ -95,8 +96,8 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = 32
     max_copy_bytes: Annotated[
         int,
-        _doc("copy larger objects in parts; 5 MiB to 5 GiB"),
-    ] = MAX_COPY_BYTES
+        _doc("copy larger objects in parallel parts; 5 MiB to 5 GiB"),
+    ] = COPY_PART_BYTES
 
     def __post_init__(self) -> None:
         if "@" in self.endpoint_url:
@@ -119,7 +120,7 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.storage_class in ("GLACIER", "DEEP_ARCHIVE"):
             raise InvalidStoreOption(
                 f"storage_class {self.storage_class!r}: a job cannot resume from archived objects: "
-                "use GLACIER_IR, or archive old checkpoints with a lifecycle rule"
+                "leave storage_class empty, and archive old checkpoints with a lifecycle rule"
             )
         if self.sse_kms_key_id and not self.sse.startswith("aws:kms"):
             raise InvalidStoreOption(

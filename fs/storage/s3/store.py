@@ -13,7 +13,6 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -40,9 +39,10 @@ from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import foreign_metadata, is_symlink
 from fs.storage.s3.boto3_client import S3Client, content_range, etag_text, with_parts
 from fs.storage.s3.conditions import COMPLETE, ConditionalRequests
+from fs.storage.s3.copied_parts import PartCopier
 from fs.storage.s3.listing import AFTER, S3Listing, nanoseconds
 from fs.storage.s3.minio_versions import existing_prefixes, move_old_versions
-from fs.storage.s3.options import MAX_COPY_BYTES, S3Options
+from fs.storage.s3.options import COPY_PART_BYTES, MAX_COPY_BYTES, S3Options
 from fs.storage.s3.symlink_markers import SymlinkMarkers
 from fs.storage.s3.unmarked_symlinks import UnmarkedSymlinks
 
@@ -54,8 +54,6 @@ LIMITS = Limits(
     max_copy_bytes=MAX_COPY_BYTES,
     max_key_bytes=1024,
 )
-COPY_PART_BYTES = 512 << 20
-COPY_THREADS = 8
 PROBE_AFTER = (
     100  # completed uploads; the probe takes six requests, and may save one for each later upload
 )
@@ -88,6 +86,7 @@ class S3Store(S3Listing):
         self._extra = {name: value for name, value in extra.items() if value}
         self._symlinks = SymlinkMarkers(self._client, self._headers(OWNER_KEY))
         self._conditions = ConditionalRequests(self._client)
+        self._copier = PartCopier()
         self._completions = itertools.count()
         self._owner_version = ""  # of the owner record that was last read or written
         self._unmarked = UnmarkedSymlinks(self.head)
@@ -146,7 +145,7 @@ class S3Store(S3Listing):
 
     def _note_owner_version(self, answer: Any) -> None:
         self._owner_version = answer.get("VersionId", "")
-        server = answer.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("server", "")
+        server = _header(answer, "server")
         self._is_versioned_minio = bool(self._owner_version) and server.startswith("MinIO")
 
     def version_of(self, key: str) -> str:
@@ -310,8 +309,10 @@ class S3Store(S3Listing):
         headers["Metadata"] = {**foreign_metadata(info.meta), **meta}
         if is_symlink(meta):
             self._symlinks.add(key)
+        # Only a whole copy keeps the tags, on which lifecycle rules can depend.
+        has_tags = _header(answer, "x-amz-tagging-count") not in ("", "0")
         try:
-            if info.size > self.limits.max_copy_bytes:
+            if info.size > (MAX_COPY_BYTES if has_tags else self.limits.max_copy_bytes):
                 return self._copy_in_parts(info, key, headers, expect)
             return self._copy_whole(info, key, headers, expect)
         except (ObjectChanged, ObjectMissing) as error:
@@ -341,7 +342,7 @@ class S3Store(S3Listing):
         part_bytes = max(self.copy_part_bytes, -(-info.size // self.limits.max_parts))
         upload_id = self._start_upload(key, headers)
 
-        def copy_part(number: int) -> tuple[int, str]:
+        def copy_part(number: int) -> str:
             first = (number - 1) * part_bytes
             span: dict[str, Any] = {
                 "CopySourceRange": f"bytes={first}-{min(first + part_bytes, info.size) - 1}"
@@ -354,23 +355,19 @@ class S3Store(S3Listing):
                 **(span if info.size > part_bytes else {}),  # AWS refuses ranges of small objects
                 **self._source(info),
             )
-            return number, self._etag(key, answer.get("CopyPartResult", {}))
+            return self._etag(key, answer.get("CopyPartResult", {}))
 
-        numbers = range(1, -(-info.size // part_bytes) + 1)
-        with ThreadPoolExecutor(COPY_THREADS, thread_name_prefix="ckptfs-copy") as pool:
+        try:
+            parts = self._copier.run(copy_part, -(-info.size // part_bytes))
+            return self.complete(key, upload_id, parts, expect)
+        except BaseException as failure:
             try:
-                return self.complete(key, upload_id, list(pool.map(copy_part, numbers)), expect)
-            except BaseException as failure:
-                pool.shutdown(cancel_futures=True)
-                try:
-                    self.abort(key, upload_id)
-                except StoreError as error:
-                    log.warning(
-                        "%s; the parts stay in the bucket until that upload is aborted", error
-                    )
-                if isinstance(failure, UploadMissing):  # a retry begins another upload
-                    raise StoreError(str(failure)) from failure
-                raise
+                self.abort(key, upload_id)
+            except StoreError as error:
+                log.warning("%s; the parts stay in the bucket until that upload is aborted", error)
+            if isinstance(failure, UploadMissing):  # a retry begins another upload
+                raise StoreError(str(failure)) from failure
+            raise
 
     def list(
         self, prefix: str, *, deep: bool = False, token: str | None = None, after: str = ""
@@ -386,6 +383,10 @@ class S3Store(S3Listing):
         if self._is_versioned_minio:
             prefixes = existing_prefixes(self, prefix, prefixes)
         return Page(objects, prefixes, page.next_token)
+
+
+def _header(answer: Any, name: str) -> str:
+    return str(answer.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get(name, ""))
 
 
 def _request_body(body: Body | bytes) -> BodyReader | bytes:

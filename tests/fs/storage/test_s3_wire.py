@@ -22,6 +22,7 @@ from fs.storage.base import (
 )
 from fs.storage.options import S3Options
 from fs.storage.s3 import boto3_client, credentials
+from fs.storage.s3.copied_parts import RETRY_BOUNDS_S
 from fs.storage.s3.store import S3Store
 from tests.fs.storage.lib import MIB
 from tests.support.waiting import wait_until
@@ -126,7 +127,8 @@ def test_error_in_successful_answer_is_an_error(
         else:
             store.limits = store.limits._replace(max_copy_bytes=0)
             begun = b"<R><UploadId>1</UploadId></R>"
-            server.replies = [HEAD, Reply(body=begun), INSIDE, Reply(204)]
+            attempts = [INSIDE] * (len(RETRY_BOUNDS_S) + 1)
+            server.replies = [HEAD, Reply(body=begun), *attempts, Reply(204)]
             store.copy("file", "copy", {}, None)
     assert type(caught.value) is StoreError
     if operation == "part":

@@ -88,7 +88,7 @@ def test_uploads_get_the_checksum_that_object_lock_needs(store, proxy, bucket) -
 
 
 def test_archive_storage_class_is_refused() -> None:
-    with pytest.raises(InvalidStoreOption, match="GLACIER_IR"):
+    with pytest.raises(InvalidStoreOption, match="lifecycle rule"):
         S3Options(storage_class="DEEP_ARCHIVE")
 
 
