@@ -28,6 +28,7 @@ from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, 
 from fs.storage.ownership import has_met_rival, is_shared
 from fs.threads import run_in_thread
 from fs.types import PROVISIONAL, Attr
+from fs.upload.confirmations import not_confirmed_by_listing
 from fs.upload.context import TransferContext
 from fs.upload.proof import KnownObject, is_from_ckptfs, unless_touched
 
@@ -35,7 +36,6 @@ log = logging.getLogger("ckptfs.tier")
 
 MAX_HEAD_REQUESTS = 16  # at the same time
 OBJECTS_AT_ONCE = 1000  # the size of one page of an S3 listing
-HEADS_PER_LISTING = 8  # HEAD requests that cost about as much as one listing
 ANSWER_TIMEOUT_S = 10.0  # how long an eviction waits for the store
 UNREACHABLE_TIMEOUT_S = 1.0  # the same, if the store did not answer the previous time
 RETRY_S = 0.3
@@ -63,7 +63,7 @@ def find_changed(
     store: ObjectStore, objects: Sequence[StoredObject]
 ) -> dict[str, ObjectInfo | StoreError]:
     """Returns the store's answers for those *objects* that do not have the recorded ETag. Blocks."""
-    left = _not_confirmed_by_listing(store, objects)
+    left = not_confirmed_by_listing(store, objects)
     if not left:
         return {}
     is_unreachable = threading.Event()  # then the remaining requests are skipped
@@ -91,29 +91,6 @@ def find_changed(
         for found, answer in zip(left, answers, strict=True)
         if isinstance(answer, StoreError) or answer.etag != found.etag
     }
-
-
-def _not_confirmed_by_listing(
-    store: ObjectStore, objects: Iterable[StoredObject]
-) -> list[StoredObject]:
-    """Returns the objects that listings do not confirm. Makes no listings where HEAD requests are cheaper."""
-    left = sorted(objects)
-    unconfirmed: list[StoredObject] = []
-    while len(left) >= HEADS_PER_LISTING and not store.limits.cheap_heads:
-        try:
-            page = store.list("", deep=True, after=left[0].key[:-1])
-        except StoreError:
-            break  # the HEAD requests will return the error
-        listed = {each.key: each.etag for each in page.objects}
-        last = max(listed, default="")
-        after_page = [found for found in left if found.key > last]
-        on_page = left[: len(left) - len(after_page)]
-        wrong = [found for found in on_page if listed.get(found.key) != found.etag]
-        unconfirmed += wrong
-        left = after_page
-        if len(on_page) - len(wrong) < HEADS_PER_LISTING:
-            break  # too few of the objects are on one page
-    return unconfirmed + left
 
 
 def has_same_contents(

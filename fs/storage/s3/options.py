@@ -69,7 +69,8 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = ""
     sse_kms_key_id: Annotated[str, _doc("ID of the key for `aws:kms`")] = ""
     storage_class: Annotated[
-        str, _doc("storage class of uploaded objects; `STANDARD_IA` bills a deleted one for 30 days")
+        str,
+        _doc("storage class of uploaded objects; `STANDARD_IA` bills a deleted one for 30 days"),
     ] = ""
     request_checksum_calculation: Annotated[
         str,
