@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -65,15 +67,22 @@ def test_other_calls_do_not_wait_for_the_store(make_mount, disk, tmp_path) -> No
 
 def test_last_close_after_a_lazy_unmount_is_stored(make_mount, disk) -> None:
     mount = durable_mount(make_mount, disk)
-    supervisor = mount.supervisor_pid
+    supervisor, worker = mount.supervisor_pid, mount.worker_pid
     disk.go_offline()
-    with open(mount.path / "a", "wb") as file:
-        mounts.umount(str(mount.path), mounts.MNT_DETACH)
-        file.write(b"a")
+    sender, receiver = socket.socketpair()
+    with sender, receiver:  # they hold the file until the worker cannot read its release
+        with open(mount.path / "a", "wb") as file:
+            mounts.umount(str(mount.path), mounts.MNT_DETACH)
+            file.write(b"a")
+            socket.send_fds(sender, [b"file"], [file.fileno()])
+        os.kill(worker, signal.SIGSTOP)
+        wait_until(lambda: ") T " in Path(f"/proc/{worker}/stat").read_text(), "its stop")
+    os.kill(worker, signal.SIGCONT)
     wait_for_line(mount, "draining for as long as it advances")
     disk.go_online()
     wait_for_end(mount, supervisor)
     assert (disk.path / "a").read_bytes() == b"a"
+    assert "everything is durable" in mount.log()
 
 
 def test_forced_unmount_stores_no_half_written_file(make_mount, disk) -> None:

@@ -102,12 +102,13 @@ class Site:
         for rank in ranks:
             assert f"resumed from step {last_step}." in output_of(rank)
 
-    def shut_down_after_save(self, step: int) -> None:
-        """Saves a step, and shuts all nodes down at once. They must wait for the store."""
+    def shut_down_after_save(self, step: int, gap_s: float = 0.0) -> None:
+        """Saves a step, and shuts all nodes down, *gap_s* apart. They must wait for the store."""
         with self.refuse_uploads():
             self.train(step - 1)
             for node in self.nodes:
                 node.begin_reboot()
+                time.sleep(gap_s)
             time.sleep(REFUSED_S)
             assert not self.stored(f"run/step_{step}")
         for node in self.nodes:
@@ -160,11 +161,12 @@ def test_cluster_of_the_guide_survives_reboots(site: Site) -> None:
             wait_for_mount(node)
             assert not site.stored(f"run/step_{step + 1}")
             assert "waiting up to" not in node.journal()  # for its own lease
-    for step in (4, 5):
-        site.shut_down_after_save(step)
+    # with a gap, the first node still leaves its files and its vote in etcd to the others
+    for step, gap_s in ((4, 0.0), (5, 0.5), (6, 2.0)):
+        site.shut_down_after_save(step, gap_s)
         boot_again(*nodes)
         wait_for_mount(*nodes)
-    site.train(5)
+    site.train(6)
 
 
 def test_cluster_that_was_mounted_by_hand_survives_a_reboot(site: Site) -> None:
