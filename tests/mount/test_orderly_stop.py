@@ -73,8 +73,10 @@ def test_last_close_after_a_lazy_unmount_is_stored(make_mount, disk) -> None:
     with sender, receiver:  # they hold the file until the worker cannot read its release
         with open(mount.path / "a", "wb") as file:
             mounts.umount(str(mount.path), mounts.MNT_DETACH)
-            file.write(b"a")
             socket.send_fds(sender, [b"file"], [file.fileno()])
+            # after the opener's close, only the release shows the end of another process's writes
+            writer = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=file)
+        writer.communicate(b"a", DEADLINE_S)
         os.kill(worker, signal.SIGSTOP)
         wait_until(lambda: ") T " in Path(f"/proc/{worker}/stat").read_text(), "its stop")
     os.kill(worker, signal.SIGCONT)
