@@ -78,9 +78,9 @@ class LastDrain:
         """Drains for the supervisor, and returns the number of changes that are left. *is_last*: log them."""
         if not self._node.core.has_copies:
             return 0
-        if not self._has_drained:
+        if is_last or not self._has_drained:
             limit = "as long as it advances" if timeout_s is None else f"at most {timeout_s:.0f} s"
-            log.info("draining for %s", limit)
+            log.info("draining for %s%s", limit, "" if is_last else ", before the unmount")
         self._has_drained = True
         if is_unmounted:
             await self._closes_done.wait()
