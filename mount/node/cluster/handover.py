@@ -26,7 +26,7 @@ log = logging.getLogger("ckptfs.cluster")
 
 POLL_S = 0.1
 LAST_UPLOADS_S = 5.0  # limited, because the upload of a lost file never ends
-ELECTIONS_S = 15.0  # a node without files waits this long for etcd: others may need its vote
+ELECTIONS_S = 30.0  # a node without files waits this long for etcd: others may need its vote
 CANCEL_S = 60.0  # after a drain, a node that is still mounted no longer counts as leaving
 
 
@@ -52,7 +52,7 @@ class Handover:
         self._draining = False
         self._drains = 0
         self._preempted = False
-        self.has_last_copies = False  # during `drain_for_exit`, and after one that has left files
+        self.has_last_copies = False  # from a stop or its notice until its files are safe
 
     @property
     def is_leaving(self) -> bool:
@@ -61,7 +61,7 @@ class Handover:
 
     async def on_preemption(self, is_preempted: bool) -> None:
         """Handles a preemption notice, or its withdrawal (mount.node.preemption)."""
-        self._preempted = is_preempted
+        self._preempted = self.has_last_copies = is_preempted
         if is_preempted:
             log.warning("preemption notice: other nodes copy the files of this node")
         else:
@@ -195,11 +195,15 @@ class Handover:
             await trio.sleep(POLL_S)
 
     def _is_needed(self) -> bool:
-        """Returns whether no node stays, and another one still uploads its files."""
+        """Returns whether no node stays, and another one may still upload its files."""
         others = [
             record for name, record in self._membership.members.items() if name != self._me.name
         ]
-        return not self.has_staying_nodes() and any(record.has_last_copies for record in others)
+        # if this node's lease has ended, so may have that of others, which are about to return
+        may_upload = self._membership.has_lapsed(ELECTIONS_S) or any(
+            record.has_last_copies for record in others
+        )
+        return may_upload and not self.has_staying_nodes()
 
     async def _can_progress(self) -> bool:
         """Returns whether waiting can help: there are nodes that stay, or uploads."""
@@ -238,6 +242,6 @@ class Handover:
         await trio.sleep(CANCEL_S)
         if drain != self._drains:
             return  # another drain has begun
-        self._draining = self.has_last_copies = False
+        self._draining, self.has_last_copies = False, self._preempted
         if self._leader is not None:
             self._leader.is_draining = self._preempted

@@ -1,5 +1,7 @@
 """Orderly reboots of one node and of all, and the lease of a node that comes back."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -27,12 +29,14 @@ async def three_nodes(cluster):
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("has_outage", [False, True], ids=["healthy", "election"])
+@pytest.mark.parametrize("has_outage", [False, True], ids=["healthy", "outage"])
 def test_nodes_that_stop_at_once_keep_the_quorum(seed, has_outage):
     async def story(cluster):
         nodes = await three_nodes(cluster)
         fault = cluster.store.plan.fail("put", key="data", times=-1)
         await nodes[seed].write("data", b"weights")
+        for node in nodes:  # a node that sees another one stay leaves its files and its vote to it
+            await node.worker.call(partial(node.parts.cluster.handover.on_preemption, True))
         await cluster.sleep(5)
         async with trio.open_nursery() as nursery:
             for node in nodes:
@@ -74,7 +78,7 @@ def test_stop_without_etcd_ends_and_names_the_loss(is_pending):
             await a.write("new", b"weights")
         began_s = trio.current_time()
         assert await shut_down(a) == ["new"] * is_pending
-        assert trio.current_time() - began_s < (LIMIT_S + 60 if is_pending else 30)
+        assert trio.current_time() - began_s < (LIMIT_S + 60 if is_pending else 60)
 
     run(story, has_store=True)
 
