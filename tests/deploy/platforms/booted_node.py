@@ -88,7 +88,8 @@ class BootedNode:
         self._console = directory / "console"
         self._shares = shares
         self._nspawn: subprocess.Popen[bytes] | None = None
-        self._cgroups = [own / f"ckptfs-test-{uuid.uuid4().hex}" for own in _own_cgroups()]
+        cgroup = f"ckptfs-test-{uuid.uuid4().hex}"  # nspawn uses one name in all hierarchies
+        self._cgroups = [own / cgroup for own in _own_cgroups()]
         for path in (self.root, directory / "upper", directory / "work", *self._cgroups):
             path.mkdir(parents=True)
         layers = f"lowerdir={system_root()},upperdir={directory}/upper,workdir={directory}/work"
