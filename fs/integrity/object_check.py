@@ -18,6 +18,7 @@ import stat
 import threading
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import trio
@@ -35,6 +36,7 @@ from fs.upload.proof import KnownObject, is_from_ckptfs, unless_touched
 log = logging.getLogger("ckptfs.tier")
 
 MAX_HEAD_REQUESTS = 16  # at the same time
+HEADS_AT_ONCE = 4 * MAX_HEAD_REQUESTS  # whose answers are applied together
 OBJECTS_AT_ONCE = 1000  # the size of one page of an S3 listing
 ANSWER_TIMEOUT_S = 10.0  # how long an eviction waits for the store
 UNREACHABLE_TIMEOUT_S = 1.0  # the same, if the store did not answer the previous time
@@ -63,10 +65,15 @@ def find_changed(
     store: ObjectStore, objects: Sequence[StoredObject]
 ) -> dict[str, ObjectInfo | StoreError]:
     """Returns the store's answers for those *objects* that do not have the recorded ETag. Blocks."""
-    left = not_confirmed_by_listing(store, objects)
+    return _ask_for_each(store, not_confirmed_by_listing(store, objects), threading.Event())
+
+
+def _ask_for_each(
+    store: ObjectStore, left: Sequence[StoredObject], is_unreachable: threading.Event
+) -> dict[str, ObjectInfo | StoreError]:
+    """Like `find_changed`, with HEAD requests alone. Sends no more of them once *is_unreachable* is set."""
     if not left:
         return {}
-    is_unreachable = threading.Event()  # then the remaining requests are skipped
 
     def head(found: StoredObject) -> ObjectInfo | StoreError:
         if is_unreachable.is_set():
@@ -166,12 +173,24 @@ class ObjectCheck:
         ]
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
             batch = wanted[start : start + OBJECTS_AT_ONCE]
-            answers = await run_in_thread(find_changed, self._store, batch, abandon_on_cancel=True)
-            if answers:  # a record must stay if all nodes have evicted its file
-                await self._activity.look_up([one.ino for one in batch if one.key in answers])
-            for found in reversed(batch):  # the files of a directory before itself
-                await self._evaluate(found, answers.get(found.key), checked)
+            await self._check_batch(batch, checked)
         return checked
+
+    async def _check_batch(self, batch: list[StoredObject], checked: CheckResult) -> None:
+        """Applies the answers as they come, so that a check which is cut short keeps its findings."""
+        store, is_unreachable = self._store, threading.Event()
+        left = await run_in_thread(not_confirmed_by_listing, store, batch, abandon_on_cancel=True)
+        for found in set(batch).difference(left):
+            await self._evaluate(found, None, checked)
+        left.reverse()  # the files of a directory before itself
+        for start in range(0, len(left), HEADS_AT_ONCE):
+            some = left[start : start + HEADS_AT_ONCE]
+            ask = partial(_ask_for_each, store, some, is_unreachable)
+            if answers := await run_in_thread(ask, abandon_on_cancel=True):
+                # a record must stay if all nodes have evicted its file
+                await self._activity.look_up([one.ino for one in some if one.key in answers])
+            for found in some:
+                await self._evaluate(found, answers.get(found.key), checked)
 
     async def _evaluate(
         self, found: StoredObject, answer: ObjectInfo | StoreError | None, checked: CheckResult

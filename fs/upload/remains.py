@@ -45,6 +45,7 @@ class Remains:
     def __init__(self, transfer: TransferContext) -> None:
         self.running: set[str] = set()
         self.has_intents = True
+        self.refuses_deletions = False  # at the last removal of intents and temporary objects
         self.has_spares = as_directory(transfer.store) is not None
         self._transfer = transfer
         self._backoff = Backoff()
@@ -119,9 +120,11 @@ class Remains:
                     await run_in_thread(remove_intent, store, key, intent, abandon_on_cancel=True)
             if as_directory(store) is None:
                 await self._remove_temporary_objects()
+            self.refuses_deletions = False
         except StoreError as error:
             log.info("cannot remove the intents of interrupted uploads: %s", error)
-            self.has_intents |= not isinstance(error, StoreRefused)
+            self.refuses_deletions = isinstance(error, StoreRefused)
+            self.has_intents |= not self.refuses_deletions
             self._due_s = trio.current_time() + self._backoff.next_s(refused=True)
 
     async def _remove_temporary_objects(self) -> None:

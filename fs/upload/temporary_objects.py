@@ -43,7 +43,10 @@ class TemporaryObjects:
         return key in self._keys
 
     def add(self, key: str) -> str:
-        """Returns the temporary key of a file."""
+        """Returns the key for the parts of a file: its own one, if a temporary object would stay for ever."""
+        if self._remains.refuses_deletions and key not in self._keys:
+            self._remains.has_intents = True  # so it tries again
+            return key
         if key not in self._keys:
             unique = series_id(f"{key}/{self._transfer.now_ns()}")[:16]
             self._keys[key] = f"{TEMPORARY}{unique}-{posixpath.basename(key)[-NAME_CHARACTERS:]}"

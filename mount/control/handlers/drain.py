@@ -9,9 +9,9 @@ Invariants:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 RETRY_S = 2.0  # during a drain, failed uploads are retried this often
 POLL_S = 0.1
 CLOSE_S = 10.0  # at a mount's end, uploads wait this long for the close of a file
+UNELECTED_S = 30.0  # a cluster that stops waits this long for an elected node
+LOOK_S = 0.25  # between two questions to the elected node
 MAX_NAMED = 5000  # journald drops the lines of a service beyond 10,000 in 30 s
 
 
@@ -81,19 +83,57 @@ async def _give_up_on_open_files(node: Node, drain: trio.CancelScope) -> None:
     while idle_s < CLOSE_S:
         await trio.sleep(RETRY_S)
         status = upload_status(node)
-        is_busy = status["uploading_count"] or status["trouble_count"] or status["awaits_store"]
-        is_idle = not is_busy and status["written_objects"] == written
+        is_idle = _is_idle(status, written)
         idle_s = idle_s + RETRY_S if is_idle and node.core.open_files.writing_inodes() else 0.0
         written = status["written_objects"]
     drain.cancel()
 
 
+def _is_idle(status: Mapping[str, Any], written_before: int) -> bool:
+    """Returns whether no upload is running or failing, and none has ended since an earlier status."""
+    is_busy = status["uploading_count"] or status["trouble_count"] or status["awaits_store"]
+    return not is_busy and status["written_objects"] == written_before
+
+
+async def _until_published(node: Node, cluster: ClusterMember) -> None:
+    """Waits while no node stays, and the elected node has uploads. Renames, symlinks and empty files are only in etcd.
+
+    Every node waits, because any of them may be elected next. The upload of a lost file never begins, so this
+    also ends when the uploads stand still.
+    """
+    moved_s, written, is_confirmed = trio.current_time(), 0, False
+    while node.uploads is not None and not cluster.handover.has_staying_nodes():
+        await cluster.handover.hurry_uploads()
+        status: dict[str, Any] = {**upload_status(node), **await node.coordinator.ask_for_uploads()}
+        if node.coordinator.problem:
+            if trio.current_time() > moved_s + UNELECTED_S:
+                return
+        elif not status["pending_objects"]:
+            if is_confirmed:
+                return
+            # an object that another program has deleted is uploaded again while a node still has it
+            await node.copies.confirm_checkpoints(b"")
+            is_confirmed = True
+        elif not _is_idle(status, written):
+            moved_s, written = trio.current_time(), status["written_objects"]
+        elif trio.current_time() > moved_s + CLOSE_S:
+            return
+        await trio.sleep(LOOK_S)
+
+
+def _uploads_last(node: Node) -> bool:
+    """Returns whether this node's uploads are the last, so that all changes which the store lacks may be lost."""
+    is_alone = node.cluster is None or not node.cluster.handover.has_staying_nodes()
+    return is_alone and node.uploads is not None and node.coordinator.is_publisher
+
+
 async def _unsaved_changes(node: Node) -> list[UnsavedReport]:
-    if node.cluster is None:
+    reports = []
+    if _uploads_last(node):
         page = await node.require_uploads().durability.unsaved_page("", 0, MAX_NAMED)
-        return [report_change(node, change) for _, change in page]
-    inos = node.cluster.handover.left()[:MAX_NAMED]
-    return [report for ino in inos for report in first_reports(node, [ino])]
+        reports += [report_change(node, change) for _, change in page]
+    inos = [] if node.cluster is None else node.cluster.handover.left()[:MAX_NAMED]
+    return reports + [report for ino in inos for report in first_reports(node, [ino])]
 
 
 async def _drain(
@@ -154,11 +194,13 @@ async def _drain_for(
             await _confirm_last_copies(node, node.cluster)
         return await _to_other_nodes(node, node.cluster, timeout_s, job, is_exit=is_exit)
     if node.uploads is not None:
-        return await _to_store(node, timeout_s, job, confirm=request.confirm)
+        return await _to_store(node, timeout_s, job, confirm=request.confirm, is_exit=is_exit)
     return DrainAnswer()
 
 
-async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) -> DrainAnswer:
+async def _to_store(
+    node: Node, timeout_s: float, job: Job, *, confirm: bool, is_exit: bool
+) -> DrainAnswer:
     """Uploads everything that rules allow, without the delays that they ask for."""
     uploads = node.require_uploads()
     job.report(partial(store_progress, node))
@@ -166,6 +208,10 @@ async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) ->
     deadline_s = trio.current_time() + timeout_s
     drained = await upload_until(uploads, deadline_s)
     if drained and confirm and await _find_missing(node, node.core.objects.all, deadline_s):
+        drained = await upload_until(uploads, deadline_s)
+    elif drained and is_exit:
+        with trio.move_on_at(deadline_s):  # RAM may have the last copy of a deleted object
+            await node.copies.confirm_checkpoints(b"")
         drained = await upload_until(uploads, deadline_s)
     answer = await summarize_unsaved(node, "", DrainAnswer)
     answer.skipped_files = uploads.differences.skipped_files
@@ -215,9 +261,19 @@ async def _to_other_nodes(
 
     await node.vfs.unclosed.flush_logs()
     job.report(progress)
-    handover = cluster.handover
-    left = await (handover.drain_for_exit if is_exit else handover.drain)(timeout_s)
-    return DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left))
+    if not is_exit:
+        left = await cluster.handover.drain(timeout_s)
+        return DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left))
+    until_published = partial(_until_published, node, cluster)
+    left, is_late = await cluster.handover.drain_for_exit(timeout_s, until_published)
+    answer = DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left) or is_late)
+    if _uploads_last(node):
+        pending = await summarize_unsaved(node, "", DrainAnswer)
+        answer.unsaved = list(
+            {one.key: one for one in (*answer.unsaved, *pending.unsaved)}.values()
+        )
+        answer.unsaved_count = max(answer.unsaved_count, pending.unsaved_count)
+    return answer
 
 
 async def _confirm_last_copies(node: Node, cluster: ClusterMember) -> None:

@@ -6,12 +6,13 @@ Invariants:
 - Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
 - A file that is open for writing is never safe. A drain reports it, but does not wait for its close.
 - As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
-- If all nodes stop, they stay until the last has stored its files, because it needs the quorum of etcd.
+- If all nodes stop, they stay until the store has all changes, because the elected node needs the quorum of etcd.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -157,18 +158,21 @@ class Handover:
             self._background.start_soon(self._cancel_later, self._drains)
         return list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
 
-    async def drain_for_exit(self, timeout_s: float) -> list[int]:
+    async def drain_for_exit(
+        self, timeout_s: float, until_published: Callable[[], Awaitable[None]]
+    ) -> tuple[list[int], bool]:
         """Like `drain`, for a node whose RAM may be erased next, as may that of all others.
 
-        It waits for etcd, which pauses whenever a member leaves.
+        It waits for etcd, which pauses whenever a member leaves. *until_published*: waits for the uploads of the whole
+        cluster, if no node stays. Returns the files that are left, and whether the time has run out.
         """
         self._draining = self.has_last_copies = True
         self._drains += 1
         patient_until_s = trio.current_time() + ELECTIONS_S
-        with trio.move_on_after(timeout_s):
+        with trio.move_on_after(timeout_s) as waiting:
             while True:
                 try:
-                    await self._store_last_copies()
+                    await self._store_last_copies(until_published)
                     break
                 except EtcdError as error:
                     log.debug("will retry: %s", error)
@@ -177,9 +181,10 @@ class Handover:
                         break
                     await trio.sleep(RETRY_S)
         self._background.start_soon(self._cancel_later, self._drains)
-        return list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
+        left = list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
+        return left, waiting.cancelled_caught
 
-    async def _store_last_copies(self) -> None:
+    async def _store_last_copies(self, until_published: Callable[[], Awaitable[None]]) -> None:
         membership = self._membership
         await membership.refresh()
         # Two nodes must not each rely on the other. Records arrive in order, so one of them sees that both leave.
@@ -188,6 +193,7 @@ class Handover:
             await membership.refresh()
         while await self._has_last_copies() and await self._can_progress():  # noqa: ASYNC110
             await trio.sleep(POLL_S)
+        await until_published()
         await self._finish_uploads()
         self.has_last_copies = False
         await membership.refresh()

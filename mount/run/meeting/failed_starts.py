@@ -99,7 +99,7 @@ class FailedStarts:
                 # the last node that gives up removes its note at once, so even a new one needs two looks
                 wait_s = COMEBACK_S if note.written_s < self._began_s else LOOK_S
                 if now_s - seen_s[note.name] >= wait_s:
-                    raise OtherNodeFailed(_read(note))
+                    raise OtherNodeFailed(_read(note) + _age_of(note, self._began_s))
         self._seen_s = seen_s
 
     @contextlib.contextmanager
@@ -165,6 +165,15 @@ def _printable(text: str) -> str:
 def _remove(note: _Note) -> None:
     with contextlib.suppress(*ERRORS):
         note.board.remove(note.name)
+
+
+def _age_of(note: _Note, began_s: int) -> str:
+    if note.written_s >= began_s - COMEBACK_S:
+        return ""
+    return (
+        f" ({began_s - note.written_s} s before this start); if you have mended that, "
+        f"start that node first, or both within {COMEBACK_S:.0f} s"
+    )
 
 
 def _read(note: _Note) -> str:

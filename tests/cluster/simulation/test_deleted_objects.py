@@ -66,6 +66,18 @@ async def row_of(node, path):
     return next(row for row in await rows_of(node, directory) if row.name == name)
 
 
+def test_a_check_that_is_cut_short_keeps_its_findings():
+    async def story(cluster, nodes):
+        await save(nodes[0], "run/step_1", names=[f"rank_{rank}.pt" for rank in range(200)])
+        await nodes[0].ask("evict", "run", recursive=True)
+        for key in keys_in(cluster, "run/"):
+            cluster.store.delete(key)
+        cluster.network.delays_s[STORE] = 0.01  # all HEAD requests together take too long
+        assert await newest(nodes[0], "durable") is None
+
+    play(story, 1)
+
+
 async def _status_claims(node):
     status = await status_of(node, "run")
     return bool(status.in_store and status.in_store.name == "step_2")

@@ -8,8 +8,13 @@ import trio
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
 from mount.control.handlers.drain import drain_before_exit
+from tests.support.nodes.durable_node import contents
+from tests.support.nodes.store_faults import FaultPlan
+from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import ETCD
+from tests.support.virtual.processes import block_on
+from tests.support.virtual.writer import Process
 
 LIMIT_S = Settings().umount_drain_s
 
@@ -52,6 +57,84 @@ def test_nodes_that_stop_at_once_keep_the_quorum(seed, has_outage):
         assert cluster.store.read("data", 100)[0] == b"weights"
 
     run(story, seed=seed, has_store=True)
+
+
+async def shut_down_all(nodes):
+    named = []
+
+    async def one(node):
+        named.extend(await shut_down(node))
+
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            nursery.start_soon(one, node)
+    return named
+
+
+async def stored_save(cluster, count):
+    """Returns the nodes of a new cluster, of which the last has saved run/last."""
+    nodes = [await cluster.add() for _ in range(count)]
+    job = Process(nodes[-1])
+    for rank in range(3):
+        await job.write(f"run/last/rank_{rank}.pt", b"%d" % rank * 70_000)
+    await job.exit()
+    await nodes[-1].ask("wait")
+    await cluster.sleep(20)
+    return nodes
+
+
+CHANGES = [(change, takes_s) for change in ("rename", "marker", "symlink") for takes_s in (45, 200)]
+
+
+@pytest.mark.parametrize(("change", "takes_s"), mostly_long(CHANGES, CHANGES[0]))
+def test_stop_of_all_stores_changes_without_contents(change, takes_s):
+    """With 200 s for each request, the copies of a rename take longer than the limit, but they advance."""
+
+    async def story(cluster):
+        nodes = await stored_save(cluster, 3)
+
+        def slowly(call, when):
+            if when == "before" and call.operation in ("put", "copy") and call.key[0] != ".":
+                block_on(cluster.sleep, takes_s)
+
+        cluster.store.plan = FaultPlan(slowly)
+        if change == "rename":
+            await nodes[-1].rename("run/last", "run/prev")
+        elif change == "marker":
+            await nodes[-1].write("run/last/_SUCCESS", b"")
+        else:
+            await nodes[-1].symlink("last", "run/latest")
+        await cluster.sleep(2)
+        wanted = {path for path in await nodes[0].walk() if path[-1] != "/"}
+        assert await shut_down_all(nodes) == []
+        assert {key for key in contents(cluster.store) if key[-1] != "/"} == wanted
+
+    run(story, has_store=True)
+
+
+@pytest.mark.long
+def test_stop_of_all_names_a_change_that_the_store_refuses():
+    async def story(cluster):
+        nodes = await stored_save(cluster, 3)
+        cluster.store.plan.fail("put", key="run/latest", times=-1)
+        await nodes[-1].symlink("last", "run/latest")
+        began_s = trio.current_time()
+        assert await shut_down_all(nodes) == ["run/latest"]
+        assert trio.current_time() - began_s < LIMIT_S + 60
+
+    run(story, has_store=True)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_stop_uploads_a_deleted_object_again(count):
+    async def story(cluster):
+        nodes = await stored_save(cluster, count)
+        stored = contents(cluster.store)
+        cluster.store.delete("run/last/rank_1.pt")
+        assert await shut_down_all(nodes) == []
+        assert contents(cluster.store) == stored
+
+    run(story, has_store=True, **({"cluster": ""} if count == 1 else {}))
 
 
 def test_node_does_not_wait_for_the_store_if_others_stay():

@@ -136,6 +136,21 @@ def test_index_is_uploaded_to_a_store_that_refuses_copies():
     play(story)
 
 
+def test_temporary_objects_do_not_pile_up_if_deletions_are_refused():
+    async def story(cluster, node):
+        await write_all(node, save_of(1, ".metadata", MEDIUM))
+        await wait(node)
+        rule = cluster.store.plan.fail("delete", times=-1, error=StoreRefused("AccessDenied"))
+        await write_all(node, files := save_of(2, ".metadata", MEDIUM))
+        await cluster.sleep(600)
+        assert len(temporary_keys(cluster.store)) <= 2
+        rule.times = 0
+        await cluster.sleep(200)
+        assert files_in(cluster.store) == files and not temporary_keys(cluster.store)
+
+    play(story)
+
+
 def swallow(store, key):
     """Lets the store answer each write of a key without keeping it. Returns the function that ends this."""
     keep = store._set

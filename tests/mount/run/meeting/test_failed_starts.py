@@ -87,6 +87,12 @@ def test_either_place_is_enough(job, tmp_path, lost):
         job.wait(waiting, 0)
 
 
+def test_old_note_tells_its_age():
+    note = failed_starts._Note(None, "", True, "1", 1000)
+    assert failed_starts._age_of(note, 1060).startswith(" (60 s before this start)")
+    assert not failed_starts._age_of(note, 1001)
+
+
 def test_nodes_of_mpirun_are_told_apart_by_host(job):
     waiting = job.node(0, nodes=8, share=4)
     fail(job.node(0, nodes=8, share=4, node="other-5"))
