@@ -89,7 +89,7 @@ class DamagedSave(msgspec.Struct, frozen=True):
     def warning(self) -> str:
         return (
             f"a checkpoint is damaged: {self.lack()}, which was saved with {self.files[0]}; "
-            "copy the missing file into this directory, or delete this checkpoint and resume from an earlier one"
+            "copy the missing file into this directory, or move this checkpoint away and resume from an earlier one"
         )
 
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_result, without_ranks
+from fs.checkpoints.pointers import is_index
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.checkpoints.save import Save, SaveListing
 from fs.checkpoints.saves import SaveHistory
@@ -214,7 +215,8 @@ class _Planner:
         if own is None or not self._history.is_fixed or listing.has_replaced(back.directories):
             return missing
         usual = self._usual_names(own)
-        return [file for file in missing if file.key in usual]
+        # The upload deletes .metadata before it replaces the shards. A habit may have been learned without it.
+        return [file for file in missing if file.key in usual or is_index(file.key)]
 
     def _job_has_deleted(self, back: WholeSave, own: Save | None, later: list[Save]) -> bool:
         broken = [save for save in (*later, own) if save is not None and save in self.broken]

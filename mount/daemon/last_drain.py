@@ -94,7 +94,8 @@ class LastDrain:
         if not answer.unsaved_count:
             excluded = answer.skipped_count
             text = f", except files that rules exclude: {excluded}" if excluded else ""
-            log.info("everything is %s%s", safe, text)
+            stored = "stored or " * bool(self._node.cluster and self._node.uploads)
+            log.info("everything is %s%s%s", stored, safe, text)
             return
         is_lost = await run_in_thread(units.is_shutting_down)
         state = "lost at this shutdown" if is_lost else f"not {safe}"

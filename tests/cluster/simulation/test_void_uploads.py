@@ -1,14 +1,16 @@
 """A bucket with Amazon's rules: no void upload is completed, and a file is durable only once the store shows it."""
 
 import copy
+import json
 import random
 import threading
 from collections import Counter
 
 import pytest
 
-from fs.storage.base import TEMPORARY, StoreRefused
+from fs.storage.base import MANIFESTS, TEMPORARY, StoreRefused
 from fs.storage.intents import finish_intents
+from fs.storage.manifests import list_records
 from fs.upload.context import TransferSizes
 from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
@@ -121,6 +123,32 @@ def test_next_mount_removes_the_temporary_object_after_using_it():
         await cluster.add()
         await cluster.sleep(10)
         assert files_in(store) == saves[1] and not temporary_keys(store)
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_in_habit", [True, False])
+def test_previous_index_returns_if_the_uploads_of_a_switch_have_expired(is_in_habit):
+    saves = [save_of(step, ".metadata", MEDIUM) for step in (1, 2, 3)]
+
+    async def story(cluster, node):
+        store, shard = cluster.store, "last/__0_0.distcp"
+        for files in saves[:2]:
+            await write_all(node, files)
+            await wait(node)
+        store.plan.fail("complete", key="last/__1_0.distcp", times=-1)
+        await write_all(node, saves[2])
+        await cluster.until(lambda: files_in(store)[shard] == saves[2][shard])
+        node.power_off()
+        store.plan.clear()
+        store._uploads.clear()
+        for key in () if is_in_habit else list_records(store, MANIFESTS):
+            if "habit" in (record := json.loads(store._objects[key].data)):
+                record["habit"][0] = [name for name in record["habit"][0] if "distcp" in name]
+                store.put(key, json.dumps(record).encode(), {})
+        await cluster.sleep(200)
+        await wait(await cluster.add())
+        assert files_in(store) == saves[1]
 
     play(story)
 
