@@ -67,7 +67,7 @@ class CheckpointCheck:
         book: SeriesBook,
         names: Names,
     ) -> None:
-        self.is_bucket = book.checks_manifests = as_directory(transfer.store) is None
+        self.is_bucket = as_directory(transfer.store) is None
         self._store = transfer.store
         self._objects = transfer.objects
         self._check = check
@@ -83,6 +83,7 @@ class CheckpointCheck:
     async def run(self) -> None:
         """Checks the newest checkpoints after each start of the keeper, and those that it asks for."""
         book, pause_s = self._book, RETRY_S
+        book.checks_manifests = self.is_bucket
         while self.is_bucket:
             progress = book.progress.next
             try:

@@ -326,6 +326,7 @@ def test_a_part_becomes_safe_with_the_others_or_with_its_next_save():
         job = Story(cluster, node := await cluster.add())
         await job.play(saves(PARTS))
         keeper = node.parts.keeper
+        cluster.nursery.start_soon(cluster.keep_timers_exact)  # else each request can take a slack
         for word, is_safe in (
             ("actor", False),
             ("1:critic", True),
