@@ -122,12 +122,13 @@ class Round(Staging):
                     await Switch(publisher, self, self._unit, replaced).run(plan)
                     if saved:
                         publisher.safe.note_cut(self._unit, cut_ns)
-                await self._temporary.delete()
             publisher.cuts.note_published(self._unit, choice)
             publisher.outputs.note_published(self._unit, cut_ns, plan.uploads)
             publisher.deletions.note_published(self._unit, spared, replaced)
             if self._checkpoints:
                 self._transfer.open_files.pins.end_alarm()
+            # No wait may come before `note_published`: the switch would end its intent before the deletions.
+            await self._temporary.delete()
         except (SnapshotOutdated, KeyRefused):
             await trio.sleep(RETRY_S)
             return True
