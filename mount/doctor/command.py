@@ -297,7 +297,8 @@ def check_logout() -> list[DoctorFinding]:
     uid = namespaces.true_identity().uid
     if logind.deletes_at_logout(run_dir.base_dir(uid), uid):
         return [warn("logout", logind.CAUSE, logind.REMEDY)]
-    if logind.is_hidden(run_dir.base_dir(uid), uid):
+    # A job's own user namespace looks like a container's. `ckptfs run` has looked before it entered that.
+    if "CKPTFS_DIR" not in os.environ and logind.is_hidden(run_dir.base_dir(uid), uid):
         return [warn("logout", logind.HIDDEN, logind.HIDDEN_REMEDY)]
     return []
 
