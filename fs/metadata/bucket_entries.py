@@ -90,8 +90,9 @@ def parse_page(prefix: str, page: Page) -> tuple[list[Entry], list[str]]:
     return entries, invalid
 
 
-def attr_from_listing(found: ListedObject, owner: tuple[int, int], now_ns: int) -> Attr:
-    """Builds the provisional attributes of a listed entry."""
+def attr_from_listing(found: ListedObject, parent: Attr, now_ns: int) -> Attr:
+    """Builds the provisional attributes of an entry that is listed in the directory *parent*."""
+    owner = parent.uid, parent.gid
     if found.key.endswith("/"):
         return Attr(0, DIRECTORY_MODE, 2, *owner, 0, 0, 0, now_ns, now_ns, now_ns, PROVISIONAL)
     at_ns = found.modified_ns

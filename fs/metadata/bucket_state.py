@@ -172,7 +172,7 @@ class BucketState:
     def _insert(self, parent: int, name: bytes, found: ListedObject) -> None:
         root, now_ns, ino = self._index.attr(ROOT_INO), time.time_ns(), self._index.next_ino()
         assert root is not None
-        attr = attr_from_listing(found, (root.uid, root.gid), now_ns)._replace(ino=ino)
+        attr = attr_from_listing(found, root, now_ns)._replace(ino=ino)
         self._index.insert_dentry(*self._index.place(parent, name), ino)
         self._index.insert_inode(attr, parent, None)
         stored = StoredObject.of_version(found.key, attr)

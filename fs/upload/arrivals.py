@@ -50,15 +50,15 @@ class Arrival(NamedTuple):
         return row._replace(etag=self.info.etag, at_ns=self.info.modified_ns)
 
 
-def read_arrival(store: ObjectStore, key: str, root: Attr) -> Arrival | None:
-    """Reads an object, which by default has the owner of *root*. None: it is missing. Blocks. Raises StoreError."""
+def read_arrival(store: ObjectStore, key: str, parent: Attr) -> Arrival | None:
+    """Reads an object in the directory *parent*. None: it is missing. Blocks. Raises StoreError."""
     try:
         info, target = read_object(store, key)
     except ObjectMissing:
         if not (key.endswith("/") and store.list(key, deep=True).objects):
             return None
         info, target = ObjectInfo(*listed_directory(key)[:3], time.time_ns(), {}), None
-    listed = attr_from_listing(listed_object(key, info), (root.uid, root.gid), 0)
+    listed = attr_from_listing(listed_object(key, info), parent, 0)
     return Arrival(info, attr_from_metadata(listed, info, target), target)
 
 
@@ -172,14 +172,16 @@ class Arrivals:
             return False
         claim = publisher.claimed[key] = trio.Event()
         try:
-            store, root = self._transfer.store, self._root()
-            new = await run_in_thread(read_arrival, store, key, root, abandon_on_cancel=True)
+            store, parent = self._transfer.store, self._directory_of(key)
+            if parent is None:
+                return False
+            new = await run_in_thread(read_arrival, store, key, parent, abandon_on_cancel=True)
             if new is not None and is_tracker(key) and may_point(key, new.attr.size):
                 with contextlib.suppress(CkptfsError):
                     await self._add_named(key, new)
             await publisher.differences.update()
             directory = self._directory_of(key)
-            if directory is None or not self._is_at_rest(key, row):
+            if directory is None or directory.ino != parent.ino or not self._is_at_rest(key, row):
                 return False
             if row is not None:
                 if not is_needed and (

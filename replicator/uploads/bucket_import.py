@@ -112,7 +112,9 @@ class Importer:
         self._store = store
         self._next_inos = next_inos
         self._directories: dict[tuple[bytes, ...], InodeNumber] = {(): ROOT_NUMBER}
-        self._owner = os.getuid(), os.getgid()
+        self._owner = Attr(
+            0, stat.S_IFDIR | 0o755, 2, os.getuid(), os.getgid(), 0, 0, 0, 0, 0, 0, 0
+        )
         self.imported = 0
         self.warnings: list[str] = []
 

@@ -70,7 +70,7 @@ def _read(store: ObjectStore, key: str, root: Attr) -> Arrival | None:
         if listed is None:
             raise
     info = ObjectInfo(*listed[:4], {PREFIX + "mode": "0700" if key.endswith("/") else "0600"})
-    attr = attr_from_listing(listed, (root.uid, root.gid), 0)
+    attr = attr_from_listing(listed, root, 0)
     return Arrival(info, attr_from_metadata(attr, info, None), None)
 
 
