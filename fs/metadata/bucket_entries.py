@@ -16,7 +16,9 @@ from __future__ import annotations
 
 import stat
 
-from fs.storage.base import ListedObject, ObjectInfo, ObjectStore, Page
+from fs.metadata.object_table import ObjectTable
+from fs.metadata.paths import paths_above
+from fs.storage.base import ListedObject, ObjectInfo, ObjectStore, Page, as_directory
 from fs.storage.local_ids import local_gid, local_uid
 from fs.storage.object_metadata import (
     FILE,
@@ -88,6 +90,21 @@ def parse_page(prefix: str, page: Page) -> tuple[list[Entry], list[str]]:
         else:
             invalid.append(found.key)
     return entries, invalid
+
+
+def stored_parent(store: ObjectStore, objects: ObjectTable, root: Attr, key: str) -> Attr:
+    """Returns the nearest directory above a key as the store has it. An object without an owner inherits from it.
+
+    A mkdir or chown that is not uploaded yet does not count: fs.upload.inheritance has to protect its subdirectories.
+    """
+    if as_directory(store) is not None:
+        # each file has a mode there, and those of root and of nobody belong to the mount's owner
+        return root._replace(mode=DIRECTORY_MODE)
+    for path in list(paths_above(key))[1:-1]:
+        row = objects.get(path + "/")
+        if row is not None and stat.S_ISDIR(row.mode):
+            return root._replace(mode=row.mode, uid=row.uid, gid=row.gid, version=row.version)
+    return root
 
 
 def attr_from_listing(found: ListedObject, parent: Attr, now_ns: int) -> Attr:

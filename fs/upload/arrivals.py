@@ -26,6 +26,7 @@ from fs.metadata.bucket_entries import (
     listed_object,
     path_of_key,
     read_object,
+    stored_parent,
 )
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, ObjectStore, as_directory
@@ -172,16 +173,15 @@ class Arrivals:
             return False
         claim = publisher.claimed[key] = trio.Event()
         try:
-            store, parent = self._transfer.store, self._directory_of(key)
-            if parent is None:
-                return False
+            store = self._transfer.store
+            parent = stored_parent(store, self._objects, self._root(), key)
             new = await run_in_thread(read_arrival, store, key, parent, abandon_on_cancel=True)
             if new is not None and is_tracker(key) and may_point(key, new.attr.size):
                 with contextlib.suppress(CkptfsError):
                     await self._add_named(key, new)
             await publisher.differences.update()
             directory = self._directory_of(key)
-            if directory is None or directory.ino != parent.ino or not self._is_at_rest(key, row):
+            if directory is None or not self._is_at_rest(key, row):
                 return False
             if row is not None:
                 if not is_needed and (
