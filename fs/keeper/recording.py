@@ -19,6 +19,7 @@ from fs.checkpoints.records import SMALL_BYTES, SavedFile, may_hold_weights, rep
 from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.posix.outputs import repeats_save
 from fs.posix.vfs import Vfs
 from fs.recovery.writes import SECOND_NS, Kind, Write, Writer
 from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op, Source
@@ -126,11 +127,35 @@ class OpenEntries:
 
     def note_close(self, node: int, *, is_by_death: bool) -> None:
         """Notes that a descriptor is being closed. Another one may still write."""
+        if is_by_death and self._end_unused(node, is_by_death=True):
+            return
         # torch.from_file sizes a file, closes it, and then fills it through a mapping
         if is_by_death or not self._is_unfilled(node):
             self._end(node, is_by_death=is_by_death)
         elif node in self._entries:
             self._filling.add(node)
+
+    def _end_unused(self, node: int, *, is_by_death: bool) -> bool:
+        """Ends an entry as of its last close, if nothing was written since. Returns whether it has done that."""
+        entry, stamp = self._entries.get(node), self._open_files.stamp(node)
+        write = entry and self.journal.get(entry)
+        if entry is None or write is None or stamp is None:
+            return False
+        if self._open_files.writer_flags(node) & (os.O_APPEND | os.O_RDWR) != os.O_APPEND:
+            return False  # an edit in place may leave its size and time
+        is_unchanged = 0 < write.size == stamp.size and stamp.mtime_ns <= write.ended_ns
+        if not (write.is_open and is_unchanged):
+            return False
+        # A writer may also die just before it appends the rest.
+        if is_by_death and not any(
+            other != entry and repeats_save(write.key, write.size, one.key, one.size)
+            for other, one in self.journal.entries_of(write.writer[1])
+            if one.kind is Kind.FILE
+        ):
+            return False
+        self.journal.set(self._entries.pop(node), replace(write, is_open=False))
+        self._filling.discard(node)
+        return True
 
     def note_sync(self, node: int) -> None:
         """Notes an fsync(2). A closed file is then saved, whatever holes it has."""
@@ -173,7 +198,7 @@ class OpenEntries:
     def note_release(self, node: int, has_died: Callable[[Writer], bool]) -> None:
         """Notes that the last writer is done. A mapping, or another process, may have written since the close."""
         self._edits.pop(node, None)
-        if node not in self._entries:
+        if node not in self._entries or self._end_unused(node, is_by_death=False):
             return
         write, stamp = self.journal.get(self._entries[node]), self._open_files.stamp(node)
         if write and stamp and (write.is_open or stamp.mtime_ns > write.ended_ns):

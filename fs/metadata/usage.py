@@ -22,6 +22,7 @@ class FileUse(enum.IntFlag):
     OUTPUT = 2  # its writers go on between its versions, and it is not half of a save
     CONTINUED = 4  # a writer has changed it without emptying it first
     STEPWISE = 8  # some of its bytes may have been synced long before its last change
+    REOPENED = 16  # an output that is opened, appended to and closed for each record
 
 
 def usage_of(index: Index, ino: int) -> FileUse:

@@ -9,6 +9,7 @@ import enum
 from typing import NamedTuple
 
 from fs.checkpoints import formats
+from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import has_weights_suffix, is_staged, recognise
 from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.saves import PATIENCE_NS
@@ -62,6 +63,18 @@ class Conduct(NamedTuple):
 
 def is_part_of_save(key: str) -> bool:
     return is_staged(key) or recognise(key) is not None
+
+
+def is_named_like_save(key: str) -> bool:
+    return is_part_of_save(key) or has_weights_suffix(key) or is_tracker(key)
+
+
+def repeats_save(key: str, size: int, other_key: str, other_size: int) -> bool:
+    """Returns whether a file has reached the size of the same file in another save. Shards of one save do not count."""
+    if not 0 < other_size <= size <= other_size * 1.01 or role_of(key) != role_of(other_key):
+        return False
+    own, other = recognise(key), recognise(other_key)
+    return key == other_key or bool(own and other and own.name != other.name)
 
 
 def is_output(file: Conduct) -> bool:

@@ -19,6 +19,7 @@ import trio
 
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.names import is_log
+from fs.checkpoints.records import SMALL_BYTES
 from fs.errors import FsError
 from fs.metadata.catalog import Catalog
 from fs.metadata.database import Index
@@ -33,6 +34,7 @@ from fs.posix.outputs import (
     SLOW_SAVE_S,
     Conduct,
     Shape,
+    is_named_like_save,
     is_output,
     is_part_of_save,
     shape_of,
@@ -61,6 +63,9 @@ class WrittenFile:
     is_edited: bool = False
     has_new_edit: bool = False  # since its last snapshot
     is_reopened: bool = False
+    opened_as: Stamp | None = None  # the version that its last open has found
+    opened_s: float = math.inf
+    has_chunks: bool = False  # an open has added more than a record of a log
     is_cut: bool = (
         False  # its version may have only a part of a write(2), whose rest changes no time
     )
@@ -107,14 +112,23 @@ class WrittenFiles:
         before, stamp = self._files.get(attr.ino), Stamp(attr.size, attr.mtime_ns)
         if before is not None:
             before.rewound_s = math.inf
-        if self._open_files.count_writers(attr.ino):
-            return
-        if before is None or before.stamp != stamp or attr.size <= before.kept_bytes:
-            self._files[attr.ino] = WrittenFile(stamp)
-        file = self.of(attr)
-        file.kept_bytes, file.replaced_bytes = attr.size, 0
-        if before is not None and attr.size:
-            file.is_reopened, file.is_edited, file.edges = True, before.is_edited, before.edges
+        if not self._open_files.count_writers(attr.ino):
+            if before is None or before.stamp != stamp or attr.size <= before.kept_bytes:
+                self._files[attr.ino] = WrittenFile(stamp)
+            file = self.of(attr)
+            file.kept_bytes, file.replaced_bytes = attr.size, 0
+            if before is not None and attr.size:
+                file.is_reopened, file.is_edited, file.edges = True, before.is_edited, before.edges
+        if attr.size and (recorded := self._index.attr(attr.ino)) is not None:
+            file = self.of(attr)
+            file.opened_as = Stamp(recorded.size, recorded.mtime_ns)
+            file.opened_s = trio.current_time()
+
+    def is_unused(self, attr: Attr) -> bool:
+        """Returns whether a file was opened again for appending, and is still as its last close has left it."""
+        file, open_files = self.look_at(attr), self._open_files
+        appends = bool(open_files.writer_flags(attr.ino) & os.O_APPEND)
+        return appends and file.stamp == file.opened_as and not open_files.has_unsaved_bytes(attr)
 
     def note_closed(self, ino: int, *, is_deleted: bool) -> None:
         """Forgets a file, unless its programs open it again and again."""
@@ -180,8 +194,21 @@ class WrittenFiles:
             goes_on = file.versions > 2 or FileUse.CONTINUED in usage
             if goes_on and FileUse.OUTPUT not in usage and await self._is_output(attr):
                 usage |= FileUse.OUTPUT
+            if not await self._has_got_record(attr):
+                usage &= ~FileUse.REOPENED
+            elif FileUse.OUTPUT in usage and file.is_reopened and file.versions > 2:
+                usage |= FileUse.REOPENED
         if usage != recorded:
             await self._record(attr.ino, usage)
+
+    async def _has_got_record(self, attr: Attr) -> bool:
+        """Returns whether the last open has continued a file like a log, and not like a save in several parts."""
+        file, appends = self.of(attr), self._open_files.writer_flags(attr.ino) & os.O_APPEND
+        if not appends or file.opened_as is None or is_named_like_save(self.key_of(attr.ino)):
+            return False
+        if file.stamp.size - file.opened_as.size > SMALL_BYTES and not file.has_chunks:
+            file.has_chunks = await self.shape_of(attr) is not Shape.TEXT
+        return not file.has_chunks
 
     def before_unasked_version(self, attr: Attr) -> None:
         """Notes a version for which no program has asked."""

@@ -154,11 +154,12 @@ class CutOrder:
         if all(key in held or (is_log(key) and not taken) for key in changes):
             return
         is_directory = as_directory(self._transfer.store) is not None
+        _, with_save = outputs.early_logs(changes)
         for found in files:
             is_delayed = found.key in held and held[found.key].action is UploadAction.HOLD
             rule = self._schedule.policy.rule_for(found.key)
             is_cheap = is_directory and rule.persist.mode is PersistMode.ALWAYS
-            is_wanted = found.is_synced or found.key in taken or is_cheap
+            is_wanted = found.is_synced or found.key in taken or found.key in with_save or is_cheap
             is_wanted &= found.key not in apart
             if is_delayed and is_wanted and not self._transfer.caller.refusal(found.key):
                 del held[found.key]

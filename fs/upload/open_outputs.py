@@ -5,6 +5,7 @@ Invariants:
   any of its changes, or later bytes in their place.
 - The pauses take a small share of a job's time. A unit without such files has none.
 - A large output that no program syncs is uploaded beside the rounds, so that it delays no checkpoint.
+- New lines of a log that no program syncs wait for its interval or for a save, and pause no writer meanwhile.
 """
 
 from __future__ import annotations
@@ -21,10 +22,12 @@ import trio
 from fs.cache.pins import COPY_BYTES
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import is_log
+from fs.checkpoints.records import may_hold_weights
 from fs.keeper.site import Site
-from fs.metadata.logs import upload_interval_ns
+from fs.metadata.logs import SMALL_LOG_BYTES, upload_interval_ns
 from fs.metadata.sidecars import database_of, sidecars_of
 from fs.metadata.usage import FileUse, usage_of
+from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction
 from fs.posix.outputs import is_part_of_save
 from fs.posix.snapshots import EXPIRY_S, PAUSE_S, Snapshot
@@ -35,7 +38,7 @@ from fs.upload.context import SnapshotSource, TransferContext
 from fs.upload.cuts import SAMPLES
 from fs.upload.differences import RECORDED, Difference, Version
 from fs.upload.object_writer import ObjectWriter
-from fs.upload.scheduler import APPEND_INTERVAL_NS, Schedule
+from fs.upload.scheduler import APPEND_INTERVAL_NS, Schedule, has_new_lines
 from fs.upload.synced_order import is_plain_log, must_precede
 
 PAUSE_RATIO = 20  # the time between two pauses, in multiples of the first
@@ -117,6 +120,25 @@ class OpenOutputs:
         open_keys = self.open_keys() if large else set()
         return (one for one in large if one.key in open_keys and not is_log(one.key))
 
+    def early_logs(self, changes: Mapping[str, Difference]) -> tuple[set[str], set[str]]:
+        """Returns the logs of a cut that are not due: those that stay, and those that go with its save."""
+        decide, now_ns = self.schedule.decide, self.transfer.now_ns()
+        logs = filter(has_new_lines, filter(None, map(changes.get, self._differences.outputs)))
+        early = {one.key for one in logs if decide(one, now_ns).action is UploadAction.HOLD}
+        if not early or not any(
+            _may_end_work(one) and decide(one, now_ns).action is UploadAction.UPLOAD
+            for one in changes.values()
+        ):
+            return early, set()
+        rule_for = self.schedule.policy.rule_for
+        going = {
+            key
+            for key in early
+            if changes[key].size <= SMALL_LOG_BYTES
+            if not (is_log(key) and rule_for(key).persist.mode is PersistMode.INTERVAL)
+        }
+        return early - going, going
+
     def may_go_alone(self, found: Difference) -> bool:
         """Returns whether an output is due, and depends on no other file, as a database does on its journal."""
         key, transfer = os.fsencode(found.key), self.transfer
@@ -173,7 +195,8 @@ class OpenOutputs:
         writers = [one for one in self._site.writers() if differences.unit_of(one.key) == unit]
         sources = {transfer.source_at(one.arena) for one in writers if self._may_go_on(one.key)}
         changes = differences.units.get(unit, {})
-        for found in filter(None, map(changes.get, [*differences.outputs, *self.fleeting])):
+        keys = {*differences.outputs, *self.fleeting} - self.early_logs(changes)[0]
+        for found in filter(None, map(changes.get, keys)):
             if found.new and found.has_new_contents and self.needs_snapshot(found):
                 sources.add(transfer.source_of(found.new.attr))
         if sources and self._has_work(changes, {one.key for one in writers}):
@@ -266,7 +289,7 @@ class CutSnapshots:
         self, changes: dict[str, Difference], offered: Mapping[InodeNumber, SnapshotSource]
     ) -> Iterator[tuple[Difference, SnapshotSource]]:
         outputs, transfer, schedule = self._outputs, self._transfer, self._outputs.schedule
-        apart = {found.key for found in outputs.bulky()}
+        apart = {found.key for found in outputs.bulky()} | outputs.early_logs(changes)[0]
         newest = self._differences.synced & {*itertools.islice(reversed(changes), SAMPLES)}
         keys = {*self._differences.outputs, *outputs.fleeting, *newest} - apart
         for found in filter(None, map(changes.get, sorted(keys))):
@@ -357,6 +380,15 @@ class CutSnapshots:
 
     def close(self) -> None:
         self._ended.set()
+
+
+def _may_end_work(found: Difference) -> bool:
+    """Returns whether a change is a part of a save, a pointer, or an empty marker such as _SUCCESS."""
+    if not found.has_new_contents or found.is_output or found.key.endswith("/"):
+        return False
+    is_marker = found.old is None and not found.size
+    is_saved = bool(found.checkpoint) or may_hold_weights(found.key, found.size)
+    return is_saved or is_marker or bool(found.new_names)
 
 
 def _attr(found: Difference) -> Attr:

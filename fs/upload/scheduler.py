@@ -22,11 +22,13 @@ from fs.metadata.database import Index
 from fs.metadata.logs import upload_interval_ns
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys, paths_above
+from fs.metadata.usage import FileUse
 from fs.policy.grouping import Grouping
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.rules import NumberedRule, PersistMode, Policy
 from fs.policy.series import QUEUED, UPLOAD, UploadAction, UploadDecision
 from fs.policy.series_table import SeriesTable
+from fs.posix.outputs import FLUSH_S
 from fs.posix.overrides import Overrides
 from fs.types import Attr
 from fs.upload.differences import Difference, Differences
@@ -342,7 +344,7 @@ class Schedule:
         self, found: Difference, numbered: NumberedRule, now_ns: int
     ) -> UploadDecision:
         """Decides about a file that belongs to no checkpoint."""
-        if found.old is not None and is_log(found.key):
+        if found.old is not None and (is_log(found.key) or has_new_lines(found)):
             return self._decide_log(found, numbered, now_ns - found.old.at_ns)
         waited_ns = now_ns - found.since_ns
         is_due = numbered.max_age_ns and waited_ns >= numbered.max_age_ns
@@ -366,6 +368,9 @@ class Schedule:
         is_awaited = any(path in self.awaited for path in paths_above(found.key))
         rule_ns = numbered.persist.every_ns if numbered.persist.mode is PersistMode.INTERVAL else 0
         interval_ns = upload_interval_ns(found.size, rule_ns)
+        if has_new_lines(found) and age_ns >= 0:
+            # Each close makes a version. A log that stays open gets one only this often.
+            interval_ns = max(interval_ns, int(FLUSH_S * 1e9))
         if self._is_directory:
             interval_ns = min(interval_ns, APPEND_INTERVAL_NS)
         left_ns = min(interval_ns, numbered.max_age_ns or interval_ns) - max(0, age_ns)
@@ -396,6 +401,16 @@ class Schedule:
         return any(
             self.policy.rule_for(key).rule.fsync == "durable" for key in self._paths.keys(ino)
         )
+
+
+def has_new_lines(found: Difference) -> bool:
+    """Returns whether a stored log has grown, whatever its name, and no other change can rely on that."""
+    old, new = found.old, found.new
+    if old is None or new is None or not (found.is_output and 0 < old.size < found.size):
+        return False
+    if found.is_synced or found.checkpoint or found.new_names or found.old_names:
+        return False
+    return is_log(found.key) or FileUse.REOPENED in new.usage
 
 
 def _label_of(checkpoint: str) -> str:

@@ -143,6 +143,8 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
         is_saved = False
         awaited = durability.publisher.schedule.awaited
         awaited.append(key)
+        if durability.publisher.differences.outputs:  # they no longer wait for their intervals
+            durability.publisher.reconsider()
         try:
             with trio.move_on_at(deadline_s):
                 is_saved = await _wait_durable(durability, key)

@@ -14,6 +14,7 @@ def judge_with_limits(program, oracle, found, *, is_in_switch):
     if violation is None or not (violation.rule == "order" or is_in_switch):
         return violation
     outputs = program.paths["stream"] | program.paths["array"] | program.paths["database"]
+    outputs |= program.paths["lines"]
     ahead = behind = set()
     if is_in_switch:
         # No store changes two files at once. The data goes first, and so passes the last note of its progress.

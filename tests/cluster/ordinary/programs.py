@@ -18,6 +18,8 @@ SUFFIXES = "", ".xtc", ".dat", ".txt", ".json", ".q7", ".log", ".jsonl", ".csv",
 WEIGHT_SUFFIXES = ".bin", ".npy", ".h5", ".pt", ".ckpt"
 SAVE_LIKE = "{0}_epoch3{1}", "{0}/iter_7/{0}{1}", "{0}{1}.partial", "{0}.tmp/{0}{1}"
 SAVE_LIKE_SEEDS = 5000  # from here on, half of the outputs have such names
+REOPENING_SEEDS = 10_000  # from here on, programs also reopen a log for each line, and their saves
+APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND
 REWRITE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 HEAD_BYTES = 32
 LONG_PAUSE_S = 200  # stands for as long as all uploads may take
@@ -69,6 +71,7 @@ class Program:
         kinds = [self._stream] * 3 + [self._array] * 2 + [self._pieces]
         chosen = rng.choices(kinds, k=rng.choice((1, 1, 2, 3))) + [self._database] * has_sqlite
         chosen += rng.choice(([self._progress], [self._saves], [self._progress, self._saves], []))
+        chosen += [self._lines] * (seed >= REOPENING_SEEDS)
         processes = rng.choice((1, PROCESSES))
         outputs = [(kind(), rng.randrange(processes)) for kind in chosen]
         pauses_s = rng.choice(((0.02, 0.3), (1, 2), (0.1, 3, 12), (0.5, 8, 20), (0.5, 2, 6, 70)))
@@ -201,6 +204,21 @@ class Program:
                 length = 0
             yield
 
+    def _lines(self):
+        """A log that is opened and closed for each line. Only some of its lines may be synced."""
+        rng, length = self._rng, 0
+        pause_s, synced_share = self._choose(
+            "lines", path := self._name().format(""), pause_s=(0.1, 1, 2), synced_share=(0, 0, 0.2)
+        )
+        while True:
+            for _ in range(rng.randint(2, 6)):
+                self._write(fd := self._begin(path, APPEND), length, 50)
+                length += 50
+                self._sync(fd, "fsync" if rng.random() < synced_share else None)
+                self._close(fd)
+                self._pause_s += pause_s
+            yield
+
     def _array(self):
         """A file of a fixed size, whose records are edited in place."""
         rng, size = self._rng, min(self._size(), 100_000)
@@ -294,6 +312,7 @@ class Program:
             form=(".pt", ".safetensors"),
             sync=("fsync", None, None),
         )
+        reopens = style == "leaked" and self.seed >= REOPENING_SEEDS
         is_fixed = style in ("renamed", "rewritten")
         names = ["last"] if is_fixed else ["step_{}/model", "step_{}/optimizer"]
         names = ["model_{}"] if style == "background" else names
@@ -308,10 +327,15 @@ class Program:
                 self._pause_s += 0.05
                 if style == "background" and step > 1:
                     yield  # the other outputs go on
+                if reopens:
+                    self._close(fd)
+                    fd = self._begin(written, APPEND)
                 self._add("write", written, fd=fd, offset=len(first), data=rest)
                 self._sync(fd, sync)
-                if style != "leaked":
+                if style != "leaked" or reopens:
                     self._close(fd)
+                if reopens:
+                    self._begin(written, APPEND)
                 if written != path:
                     self._add("rename", written, target=path)
             if style == "numbered" and step > 2:

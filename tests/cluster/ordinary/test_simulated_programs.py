@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cluster.ordinary.limits import faults_among
-from tests.cluster.ordinary.programs import SAVE_LIKE_SEEDS, Program
+from tests.cluster.ordinary.programs import REOPENING_SEEDS, SAVE_LIKE_SEEDS, Program
 from tests.cluster.ordinary.simulated import Circumstances, simulate
 
 pytestmark = pytest.mark.slow
@@ -20,8 +20,11 @@ FAULTS = {
     4986: "a first save is lost before its copy, and gives EIO",
     7279: "the newest checkpoint of a rotation passes the one that it replaces",
     7342: "a recovery takes results in a numbered directory for parts of the save, and says so",
+    10003: "inside a switch, a new file passes an msync of one that is named like a checkpoint",
+    10054: "lines of a log pass a synced file that is named like a checkpoint",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
+SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40)}
 
 
 def case(seed):

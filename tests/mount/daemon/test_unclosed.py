@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import zipfile
 
 import pytest
 
@@ -36,6 +37,27 @@ def test_writes_through_an_earlier_mount_are_uploaded(make_mount, tmp_path):
 def close_quietly(fd):
     with contextlib.suppress(OSError):  # its mount is dead
         os.close(fd)
+
+
+def test_a_reopened_and_leaked_save_becomes_durable(make_mount, tmp_path):
+    disk = Disk(tmp_path)
+    path = durable_mount(make_mount, disk).path / "step_1.npz"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("weights.npy", os.urandom(100_000))
+    wait_until(lambda: os.getxattr(path, "user.ckptfs.state") != b"writing", "the release")
+    with open(path, "ab"):
+        wait_until(lambda: os.getxattr(path, "user.ckptfs.state") == b"durable", "the upload")
+        assert (disk.path / path.name).read_bytes() == path.read_bytes()
+
+
+def test_wait_takes_the_lines_of_a_reopened_log(make_mount, tmp_path):
+    disk = Disk(tmp_path)
+    mount = durable_mount(make_mount, disk)
+    for count in 1, 2:
+        with open(mount.path / "loss.csv", "ab") as log:
+            log.write(b"line\n")
+        mount.cli("wait", str(mount.path))
+        assert (disk.path / "loss.csv").read_bytes() == b"line\n" * count
 
 
 def test_drain_uploads_open_logs_and_no_other_open_file(make_mount, tmp_path):
