@@ -58,9 +58,6 @@ NEW_NAME_WAIT_S = 2.0
 class BucketOwner(Protocol):
     """The mount of a BucketCatalog."""
 
-    def note(self, attr: Attr) -> None:
-        """Records that an inode must be uploaded."""
-
     def creates(self, request: int, name: bytes) -> bool:
         """Returns whether a lookup belongs to a system call that creates this name."""
 
@@ -90,7 +87,7 @@ class BucketCatalog:
         self._local = local
         self._index = index = local.index
         self._store = store
-        self._state = BucketState(index, objects, paths, owner.note)
+        self._state = BucketState(index, objects, paths, store)
         client = RetryingClient(store, concurrency=CONCURRENCY, timeout_s=timeout_s)
         self._listing = BucketListing(index, paths, store, self._state, client)
         self._denied: set[int] = set()
@@ -267,7 +264,6 @@ class BucketCatalog:
     async def unlink(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if not self._was_executed(op):
             await self._resolve(parent, name)
-            self._keep_parent(parent, name)
         done = await self._local.unlink(parent, name, now_ns, op)
         self._listing.note_absent(parent, name)
         return done
@@ -275,9 +271,6 @@ class BucketCatalog:
     async def rmdir(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if not self._was_executed(op):
             await self._resolve(parent, name, check_empty=True)
-            removed = self._index.child(parent, name)
-            if removed is not None and self._index.is_empty(removed.ino):
-                self._keep_parent(parent, name)
         done = await self._local.rmdir(parent, name, now_ns, op)
         self._listing.note_absent(parent, name)
         return done
@@ -296,7 +289,6 @@ class BucketCatalog:
                 is_new = not await self._resolve_new_name(*destination)
                 for place in moved:
                     await self._resolve_tree(place)
-            self._keep_parent(*source)
             self._state.note_new_name(destination[0], is_resolved=not is_new)
 
     async def rename(
@@ -314,10 +306,6 @@ class BucketCatalog:
         attr = self._index.attr(directory)
         if attr is None or attr.nlink == 0:
             raise not_found("the directory has been removed")
-
-    def _keep_parent(self, parent: int, name: bytes) -> None:
-        if parent != ROOT_INO and self._index.child(parent, name) is not None:
-            self._state.keep_directory(parent)
 
     # reading from the store
 

@@ -10,6 +10,8 @@ Invariants:
 - Objects written by other programs are files too. An object is left out and reported if its key is not a valid name:
   empty, ".", "..", with NUL, longer than 255 bytes, or different from the key that the name would get.
 - Metadata values that the filesystem cannot represent are ignored.
+- An object without a recorded owner inherits owner, group and permissions from its directory. Only that owner can
+  replace or delete it.
 """
 
 from __future__ import annotations
@@ -107,13 +109,29 @@ def stored_parent(store: ObjectStore, objects: ObjectTable, root: Attr, key: str
     return root
 
 
+def has_recorded_owner(info: ObjectInfo) -> bool:
+    """Returns whether the metadata of an object name a user or a group."""
+    meta = parse_metadata(info.meta, info.size)
+    return meta.uid is not None or meta.gid is not None
+
+
+def inherited_mode(parent: Attr, kind: int) -> int:
+    """Returns the mode of a regular file or a directory (*kind*) that has none recorded."""
+    if kind == stat.S_IFREG:
+        return kind | parent.mode & stat.S_IMODE(FILE_MODE)
+    # below 2775 too, others may add entries but must not remove those of the owner
+    sticky = stat.S_ISVTX if parent.mode & (stat.S_IWGRP | stat.S_IWOTH) else 0
+    return kind | stat.S_IMODE(parent.mode) & ~stat.S_ISUID | sticky
+
+
 def attr_from_listing(found: ListedObject, parent: Attr, now_ns: int) -> Attr:
-    """Builds the provisional attributes of an entry that is listed in the directory *parent*."""
+    """Builds the provisional attributes of an entry, which inherits from the directory *parent*."""
     owner = parent.uid, parent.gid
     if found.key.endswith("/"):
-        return Attr(0, DIRECTORY_MODE, 2, *owner, 0, 0, 0, now_ns, now_ns, now_ns, PROVISIONAL)
+        mode = inherited_mode(parent, stat.S_IFDIR)
+        return Attr(0, mode, 2, *owner, 0, 0, 0, now_ns, now_ns, now_ns, PROVISIONAL)
     at_ns = found.modified_ns
-    mode = SYMLINK_MODE if found.maybe_symlink else FILE_MODE
+    mode = SYMLINK_MODE if found.maybe_symlink else inherited_mode(parent, stat.S_IFREG)
     return Attr(0, mode, 1, *owner, 0, found.size, 0, at_ns, at_ns, at_ns, PROVISIONAL, 0)
 
 
@@ -129,17 +147,18 @@ def attr_from_metadata(before: Attr, info: ObjectInfo, target: bytes | None) -> 
         ctime_ns=at_ns,
     )
     if stat.S_ISDIR(before.mode):
-        mode = DIRECTORY_MODE if meta.mode is None else stat.S_IFDIR | meta.mode
+        mode = before.mode if meta.mode is None else stat.S_IFDIR | meta.mode
         return attr._replace(mode=mode, version=0)
     version = meta.version or 0
     if target is not None:
         known = version if version < MAX_VERSION else 0
         return attr._replace(mode=SYMLINK_MODE, size=len(target), version=known, cached=1)
+    inherited = before.mode if stat.S_ISREG(before.mode) else FILE_MODE
     return attr._replace(
         # the permission bits of an invalid symlink do not apply to the file shown in its place
         mode=stat.S_IFREG | meta.mode
         if meta.mode is not None and meta.kind in (None, FILE)
-        else FILE_MODE,
+        else inherited,
         size=info.size,
         version=version if 0 < version < MAX_VERSION else 1,
     )

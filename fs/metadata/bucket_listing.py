@@ -222,6 +222,8 @@ class BucketListing:
         attr = self._index.attr(ino)
         if attr is None or not attr.is_provisional:
             return  # read meanwhile
+        if (parent := self._state.unread_parent(ino)) is not None:
+            await self.read_metadata([parent])
         found = self._state.object_of(ino)
         info, target = (None, None) if found is None else await self.head_object(found.key)
         if info is None:

@@ -7,6 +7,7 @@ Invariants:
 - A directory created while the store did not answer is also in the table `unseen` until it is listed.
 - Each file, symlink and directory found in the store has a row in the table of objects. If a directory has no object of
   its own, the row has an empty ETag, so that no missing object is uploaded for it.
+- An inode inherits its owner when its metadata are read, after those of its directory.
 - If there are both an object `a` and objects below `a/`, the directory is shown and the object `a` is hidden. A
   warning is logged.
 """
@@ -15,19 +16,22 @@ from __future__ import annotations
 
 import stat
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from fs.metadata.bucket_entries import (
-    NO_ETAG,
+    DIRECTORY_MODE,
     Entry,
     attr_from_listing,
     attr_from_metadata,
+    has_recorded_owner,
     listed_directory,
+    listed_object,
+    stored_parent,
 )
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
-from fs.storage.base import ListedObject, ObjectInfo
+from fs.storage.base import ListedObject, ObjectInfo, ObjectStore
 from fs.storage.object_metadata import parse_metadata
 from fs.types import PROVISIONAL, ROOT_INO, Attr
 
@@ -41,23 +45,20 @@ _TREE = (
 
 
 class BucketState:
-    """Records in *index* which listings and metadata are still missing.
-
-    *note*: records that an inode must be uploaded.
-    """
+    """Records in *index* which listings and metadata of *store* are still missing."""
 
     def __init__(
         self,
         index: Index,
         objects: ObjectTable,
         paths: ObjectKeys,
-        note: Callable[[Attr], None],
+        store: ObjectStore,
     ) -> None:
         self._index = index
         self._db = index.db
         self._objects = objects
         self._paths = paths
-        self._note = note
+        self._store = store
         index.index_names()
 
     def _has(self, query: str, *values: object) -> bool:
@@ -127,6 +128,19 @@ class BucketState:
         """Returns the object whose metadata contain an inode's attributes."""
         return next(iter(self._objects.of(ino)), None)
 
+    def unread_parent(self, ino: int) -> int | None:
+        """Returns the directory of an inode if its metadata must be read first."""
+        parents = (self._index.attr(parent) for parent, _ in self._index.parents(ino))
+        return next((attr.ino for attr in parents if attr and attr.is_provisional), None)
+
+    def _inheriting(self, before: Attr, listed: ListedObject) -> Attr:
+        """Returns the provisional attributes *before* with those that the object inherits."""
+        root = self._index.attr(ROOT_INO)
+        assert root is not None
+        parent = stored_parent(self._store, self._objects, root, listed.key)
+        inherited = attr_from_listing(listed, parent, 0)
+        return before._replace(mode=inherited.mode, uid=inherited.uid, gid=inherited.gid)
+
     # changes
 
     def insert(self, parent: int, entries: Sequence[Entry]) -> list[ListedObject]:
@@ -172,7 +186,10 @@ class BucketState:
     def _insert(self, parent: int, name: bytes, found: ListedObject) -> None:
         root, now_ns, ino = self._index.attr(ROOT_INO), time.time_ns(), self._index.next_ino()
         assert root is not None
-        attr = attr_from_listing(found, root, now_ns)._replace(ino=ino)
+        # it inherits only when it is clear that its object has no owner
+        attr = attr_from_listing(found, root._replace(mode=DIRECTORY_MODE), now_ns)._replace(
+            ino=ino
+        )
         self._index.insert_dentry(*self._index.place(parent, name), ino)
         self._index.insert_inode(attr, parent, None)
         stored = StoredObject.of_version(found.key, attr)
@@ -204,7 +221,10 @@ class BucketState:
         before = index.attr(ino)
         if before is None or not before.is_provisional:
             return
-        attr = attr_from_metadata(before, info, target)
+        if not has_recorded_owner(info) and self.unread_parent(ino) is not None:
+            return  # its first use reads both
+        inheriting = self._inheriting(before, listed_object(info.key, info))
+        attr = attr_from_metadata(inheriting, info, target)
         digests = parse_metadata(info.meta, info.size).digests
         with index.transaction():
             index.set_attr(attr)
@@ -223,28 +243,19 @@ class BucketState:
         attr = self._index.attr(ino)
         if attr is None or not attr.is_provisional:
             return
+        if stat.S_ISDIR(attr.mode) and self.unread_parent(ino) is not None:
+            return  # its first use reads both
         with self._index.transaction():
             if stat.S_ISDIR(attr.mode):
-                self._index.set_attr(attr._replace(version=0))
                 for found in self._objects.of(ino):
-                    self._objects.put(found._replace(version=0))
+                    attr = self._inheriting(attr, listed_directory(found.key))
+                    self._objects.put(
+                        found._replace(version=0, mode=attr.mode, uid=attr.uid, gid=attr.gid)
+                    )
+                self._index.set_attr(attr._replace(version=0))
                 return
             for parent, name in self._index.names(ino):
                 self._index.delete_dentry(parent, name)
             for found in self._objects.of(ino):
                 self._objects.drop(found.key)
             self._index.delete_inodes([ino])
-
-    def keep_directory(self, ino: int) -> None:
-        """Schedules an object for a directory that has none, so that it still exists when it is empty.
-
-        Called before an entry of the directory is removed.
-        """
-        prefix = self._paths.prefix(ino)
-        found = self._objects.get(prefix) if prefix else None
-        attr = self._index.attr(ino)
-        if found is None or found.etag != NO_ETAG or attr is None or prefix is None:
-            return
-        with self._index.transaction():
-            self._objects.drop(prefix)
-            self._note(attr)

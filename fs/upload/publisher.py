@@ -33,6 +33,7 @@ from fs.upload.cuts import Cuts
 from fs.upload.deletions import EarlyDeletions
 from fs.upload.differences import Difference
 from fs.upload.directory_times import copy_times
+from fs.upload.inheritance import DIRECTORY_MAY_FOLLOW, Inheritance
 from fs.upload.multipart import AbandonedUploads, MultipartUpload
 from fs.upload.multipart_table import UploadEntry
 from fs.upload.object_writer import ObjectWriter
@@ -82,6 +83,7 @@ class Publisher:
         self.transfer = transfer
         self.uploads = RunningUploads(transfer, self.start_task)
         self.writer = ObjectWriter(transfer, schedule.differences, self.uploads)
+        self.inheritance = Inheritance(transfer, self.writer)
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
         self.keeper = Keeper(schedule.book, names, site, self.safe)
         self.cuts = Cuts(transfer, schedule, site)
@@ -375,7 +377,14 @@ class Publisher:
                 held[found.key] = UploadDecision(UploadAction.HOLD, reason)
             elif decision.action is not UploadAction.UPLOAD:
                 held[found.key] = decision
+            elif self.inheritance.waits_for_directory(found, now_ns) and self._may_wait(found.key):
+                held[found.key] = DIRECTORY_MAY_FOLLOW
         return held
+
+    def _may_wait(self, key: str) -> bool:
+        """Returns whether no user and no drain waits for a change. A snapshot also forces the keeper's targets."""
+        is_awaited = any(path in self.schedule.awaited for path in paths_above(key))
+        return not (key in self.differences.forced or is_awaited or self.schedule.draining)
 
     def _held_by_pointers(
         self, unit: str, changes: Mapping[str, Difference]

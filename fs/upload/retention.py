@@ -32,6 +32,7 @@ from fs.metadata.paths import ObjectKeys
 from fs.policy.rules import NumberedRule, Retain, RetainMode
 from fs.storage.base import SPARE
 from fs.storage.manifests import spare_key
+from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import name_of_part
 from fs.types import ROOT_INO
 from fs.upload.promises import Promises
@@ -143,7 +144,7 @@ class Retention:
     # owners
 
     def _default_owner(self) -> int:
-        """Returns the owner that a new mount gives to a directory without an object."""
+        """Returns the owner that a new mount gives to a directory at the top without an object."""
         root = self._index.attr(ROOT_INO)
         return 0 if root is None else root.uid
 
@@ -153,7 +154,12 @@ class Retention:
             return False
         if folder_of(found.key) in self.arriving:
             return True
-        is_default = (found.mode, found.uid) == (DIRECTORY_MODE, self._default_owner())
+        # without its object, a directory inherits from the one above it
+        root = self._index.attr(ROOT_INO)
+        rows = (found, *filter(None, map(self._objects.get, prefixes_above(found.key))))
+        is_default = root is not None and all(
+            row.mode == root.mode == DIRECTORY_MODE and row.uid == root.uid for row in rows
+        )
         is_needed = not is_default and self._objects.has_entries(found.key)
         return is_needed and not self._is_path_taken(found.key)
 

@@ -446,6 +446,8 @@ class Round(Staging):
             grows = self._is_covered() and self._writer.append_offset(key, attr) is not None
             if self.is_needed(now, by_keeper=not is_superseded, by_readers=not grows):
                 await self._save_copy(now, check)
+        if stat.S_ISDIR(attr.mode):
+            await self._publisher.inheritance.protect_subdirectories(key, attr)
         try:
             if new.text is not None:
                 await self._writer.put(key, new, new.text, check, unconfirmed)
@@ -454,7 +456,8 @@ class Round(Staging):
             elif stat.S_ISDIR(attr.mode):
                 await self._writer.put(key, new, b"", check)
             elif now is not None and now.has_contents_of(attr):
-                await self._copy(key, new, now, check)
+                if not await self._publisher.inheritance.inherit_owner(now, attr, check):
+                    await self._copy(key, new, now, check)
             elif key in self._temporary.objects:
                 await self._writer.copy(key, new, self._temporary.objects[key], check)
             elif (source := self._objects.copy_of(attr)) is not None:
@@ -607,6 +610,7 @@ class Round(Staging):
                 differences.decide(found, _ONLY_COPY)
                 return
             await self._save_copy(now, check)
+        await self._publisher.inheritance.keep_parent(found.key)
         await self._writer.delete(found.key, check)
         self._deleted.add(found.key)
         self._has_changed = True

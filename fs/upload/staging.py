@@ -50,6 +50,7 @@ from fs.upload.cut_order import BEING_WRITTEN, LOST, CutOrder
 from fs.upload.cuts import Cuts
 from fs.upload.differences import Difference
 from fs.upload.followers import Followers
+from fs.upload.inheritance import Inheritance
 from fs.upload.multipart import CompletedParts, MultipartUpload
 from fs.upload.open_outputs import CutSnapshots, OpenOutputs
 from fs.upload.plan import PathSet, Plan, make_plan
@@ -85,6 +86,7 @@ class RoundOwner(SwitchOwner, Protocol):
 
     cuts: Cuts
     closed: ClosedVersions
+    inheritance: Inheritance
     outputs: OpenOutputs
     scopes: Scopes
     schedule: Schedule

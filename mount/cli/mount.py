@@ -45,7 +45,7 @@ from mount.console.progress import ProgressBar
 from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.calls import ask_worker
-from mount.protocol.requests import DrainRequest
+from mount.protocol.requests import DrainRequest, StatusRequest
 from mount.system import disk_dir, logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
@@ -267,7 +267,8 @@ def mount(
         print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane} | node)
         return
     say(f"ckptfs on {mountpoint} (I/O path: {lane})")
-    for text, colour in report_lines(report_of(run_dir.find(mountpoint))):
+    report = report_of(run_dir.find(mountpoint), StatusRequest(is_new_mount=True))
+    for text, colour in report_lines(report):
         say_wrapped(text, colour, err=bool(colour))
     if enrolment is not None:
         _say_how_to_join(mountpoint, enrolment)

@@ -40,7 +40,6 @@ from fs.fuse.takeover import OpenTable
 from fs.keeper.recording import RecordingVfs
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
-from fs.posix.vfs import Vfs
 from fs.syscalls import PR_SET_PDEATHSIG
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
@@ -52,6 +51,7 @@ from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
 from mount.node.store import root_like_store
+from mount.node.unowned import log_unowned
 from mount.upgrade.takeover import record_formats, require_same_formats
 
 log = logging.getLogger("ckptfs.worker")
@@ -163,17 +163,17 @@ async def _serve(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(link.serve, node, last_drain)
         await nursery.start(session.run)
+        if resources.fresh and node.cluster is None:  # objects of other programs inherit from it
+            await _set_root(node, arguments["root"])
         try:
             await node.start(nursery)
         except CkptfsError as error:
             link.send(type="failed", error=str(error))
             os._exit(1)
-        if resources.fresh:
-            await _set_root(
-                vfs,
-                await root_like_store(node.store, vfs.getattr(ROOT_INO), arguments["root"]),
-                math.inf if math.isinf(resources.patience.give_up_s) else SET_ROOT_TIMEOUT_S,
-            )
+        if resources.fresh and node.cluster is not None:
+            await _set_root(node, arguments["root"])
+        if resources.fresh and arguments.get("foreground"):  # otherwise `ckptfs mount` prints it
+            nursery.start_soon(log_unowned, node)
         nursery.start_soon(ControlServer(node).serve, control)
         if node.core.settings.metrics:
             from mount.monitoring.metrics_server import MetricsServer  # see import_stages
@@ -193,14 +193,16 @@ async def _serve(
         nursery.cancel_scope.cancel()
 
 
-async def _set_root(vfs: Vfs, wanted: dict[str, int], timeout_s: float) -> None:
+async def _set_root(node: Node, configured: dict[str, int]) -> None:
     """Sets mode and owner of the root directory as configured."""
+    vfs, is_patient = node.vfs, math.isinf(node.core.resources.patience.give_up_s)
+    wanted = await root_like_store(node.store, vfs.getattr(ROOT_INO), configured)
     attr = vfs.getattr(ROOT_INO)
     current = {"mode": stat.S_IMODE(attr.mode), "uid": attr.uid, "gid": attr.gid}
     if wanted.items() <= current.items():
         return
     try:
-        with trio.fail_after(timeout_s):
+        with trio.fail_after(math.inf if is_patient else SET_ROOT_TIMEOUT_S):
             await vfs.setattr(ROOT_INO, Change(**wanted), Op(0, 0))
     except (FsError, trio.TooSlowError) as error:
         log.error("cannot set the mode and owner of the root directory: %s", error)

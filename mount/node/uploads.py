@@ -18,7 +18,6 @@ from fs.posix.names import KeyChecks
 from fs.storage.base import as_directory
 from fs.storage.directory.attributes import is_plain
 from fs.storage.retry import StoreCaller
-from fs.types import Attr
 from fs.upload.arrivals import Arrivals
 from fs.upload.context import TransferContext, TransferSizes
 from fs.upload.durability import Durable
@@ -148,9 +147,6 @@ class Uploads:
         self.publisher.retry_now()
 
     # fs.metadata.bucket_catalog.BucketOwner
-
-    def note(self, attr: Attr) -> None:
-        self.notices.note(attr)
 
     def creates(self, request: int, name: bytes) -> bool:
         return self._core.kernel.calls.creates(request, name)

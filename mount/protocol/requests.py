@@ -41,11 +41,12 @@ class PathRequest(Request[_Answer_co]):
 class StatusRequest(Request[answers.StatusAnswer], tag="status"):
     """Asks for the status of the mount. With *run*, a path, it has no warnings about files elsewhere.
 
-    *confirms*: first do what a `ConfirmRequest` does.
+    *confirms*: first do what a `ConfirmRequest` does. *is_new_mount*: also look for objects without an owner.
     """
 
     run: bytes = b""
     confirms: bool = False
+    is_new_mount: bool = False
 
 
 class ConfirmRequest(PathRequest[answers.ConfirmAnswer], tag="confirm"):

@@ -5,6 +5,8 @@ Invariants:
   come back. The large directory of a job is only marked, for replicator.uploads.directory_import.
 - It can be interrupted and repeated, by any node or by several at once. Names that exist are left alone.
 - A key that cannot be a path (fs.metadata.bucket_entries) is logged, and stays in the bucket.
+- The root directory gets its configured owner and mode first, because objects without an owner inherit them.
+- A directory without an object in a bucket gets a record with an empty ETag, so that no owner is recorded for it.
 - Failed requests are retried. An object whose metadata the store refuses is imported for the mount's owner only.
 """
 
@@ -23,9 +25,10 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from fs.metadata.bucket_entries import (
+    DIRECTORY_MODE,
+    NO_ETAG,
     attr_from_listing,
     attr_from_metadata,
-    listed_directory,
     listed_object,
     path_of_key,
     read_object,
@@ -40,9 +43,11 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
     TransferDamaged,
+    as_directory,
 )
 from fs.storage.checksums import Digests
 from fs.storage.intents import Repeat, finish_intents, once
+from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import (
     PREFIX,
     parse_metadata,
@@ -65,6 +70,15 @@ PROGRESS_S = 2.0
 RETRY_FOR_S = 60.0
 
 T = TypeVar("T")
+
+
+class _Object(NamedTuple):
+    """An object, or a directory without one. *parts*: its path. *listed_ns*: its time in the listing."""
+
+    parts: tuple[bytes, ...]
+    info: ObjectInfo
+    target: bytes | None
+    listed_ns: int
 
 
 class _Found(NamedTuple):
@@ -111,17 +125,24 @@ class Importer:
         self._etcd = etcd
         self._store = store
         self._next_inos = next_inos
-        self._directories: dict[tuple[bytes, ...], InodeNumber] = {(): ROOT_NUMBER}
-        self._owner = Attr(
-            0, stat.S_IFDIR | 0o755, 2, os.getuid(), os.getgid(), 0, 0, 0, 0, 0, 0, 0
-        )
+        self._directories: dict[tuple[bytes, ...], Attr] = {}  # with their numbers in the cluster
         self.imported = 0
         self.warnings: list[str] = []
 
-    async def run(self, *, is_job: bool = False, repeat: Repeat = once) -> None:
-        """Imports the bucket, unless that was done before. Raises EtcdError, StoreError."""
+    async def run(
+        self,
+        *,
+        is_job: bool = False,
+        repeat: Repeat = once,
+        root: Mapping[str, int] = MappingProxyType({}),
+    ) -> None:
+        """Imports the bucket, unless that was done before. Raises EtcdError, StoreError.
+
+        *root*: the mode, uid and gid to give the root directory.
+        """
         if await has_store_names(self._etcd):
             return
+        await self._find_root(root)
         self.warnings = await run_in_thread(finish_intents, self._store, self._on_progress, repeat)
         is_large = is_job and await self._ask(functools.partial(is_large_directory, self._store))
         if is_large and await self._mark_root():
@@ -131,6 +152,20 @@ class Importer:
         if self.imported:
             message = "imported %d files and directories from %s"
             log.info(message, self.imported, self._store.describe())
+
+    async def _find_root(self, wanted: Mapping[str, int]) -> None:
+        """Reads the attributes of the root directory, after it has set those that are *wanted*."""
+        key = records.name_key(records.ROOT_PLACE)
+        while () not in self._directories:
+            if (value := (await self._etcd.get(key))[0].value) is None:
+                raise Unavailable("etcd has no root directory")
+            old: records.Record = records.decode(key, value)
+            mode = stat.S_IFDIR | wanted.get("mode", old.mode)
+            uid, gid = wanted.get("uid", old.uid), wanted.get("gid", old.gid)
+            new = records.replace(old, mode=mode, uid=uid, gid=gid)
+            txn = Txn().require_value(key, value).put(key, records.encode(new))
+            if new == old or (await self._etcd.txn(txn)).succeeded:
+                self._directories[()] = _attr_of_directory(new)
 
     async def _mark_root(self) -> bool:
         """Leaves all names to their first use. Returns False if an import has begun, and must be finished."""
@@ -148,6 +183,7 @@ class Importer:
 
         Names that exist stay. Raises EtcdError, StoreError.
         """
+        await self._find_root({})
         try:
             info = await self._ask(functools.partial(self._store.head, key))
             await self._import_page([listed_object(key, info)])
@@ -165,7 +201,7 @@ class Importer:
             token = page.next_token
 
     async def _import_page(self, objects: list[ListedObject]) -> None:
-        found: list[_Found] = []
+        found: list[_Object] = []
 
         async def describe(listed: ListedObject) -> None:
             described = await self._ask(functools.partial(self._describe, listed))
@@ -200,15 +236,14 @@ class Importer:
             self._logged_s = trio.current_time()
             log.info("imported %d files and directories so far", self.imported)
 
-    def _describe(self, listed: ListedObject) -> _Found | None:
-        """Returns the inode that an object describes, or None. Runs in a thread."""
+    def _describe(self, listed: ListedObject) -> _Object | None:
+        """Reads the metadata of an object; None: it is left out. Runs in a thread."""
         parts = path_of_key(listed.key)
         if parts is None:
             log.warning(
                 "not imported, because it cannot be a path: %s", self._store.url(listed.key)
             )
             return None
-        before = attr_from_listing(listed, self._owner, listed.modified_ns)
         try:
             info, target = read_object(self._store, listed.key)
         except ObjectMissing:
@@ -219,14 +254,25 @@ class Importer:
             self._require_access()
             log.warning("imported without its attributes: %s", error)
             meta = {PREFIX + "mode": "0700" if listed.key.endswith("/") else "0600"}
+            meta[PREFIX + "uid"] = str(os.getuid())
             info, target = ObjectInfo(*listed[:4], meta), None
-        attr = attr_from_metadata(before, info, target)
-        digests = parse_metadata(info.meta, info.size).digests
+        return _Object(parts, info, target, listed.modified_ns)
+
+    def _inode_of(self, new: _Object, ino: int) -> _Found:
+        """Returns the inode that an object describes. Its directory must exist."""
+        parts, info, target, listed_ns = new
+        parent, is_bucket = self._directories[parts[:-1]], as_directory(self._store) is None
+        if not is_bucket:  # see fs.metadata.bucket_entries.stored_parent
+            parent = self._directories[()]._replace(mode=DIRECTORY_MODE)
+        before = attr_from_listing(listed_object(info.key, info), parent, listed_ns)
+        attr = attr_from_metadata(before, info, target)._replace(ino=ino)
+        if info.etag == NO_ETAG and info.key.endswith("/") and not is_bucket:
+            return _Found(parts, attr, target)
         stored = StoredObject(
-            listed.key, 0, attr.version, listed.size, info.etag, listed.modified_ns,
+            info.key, 0, attr.version, info.size, info.etag, listed_ns,
             attr.mode, attr.uid, attr.gid, attr.mtime_ns,
         )  # fmt: skip
-        return _Found(parts, attr, target, stored, digests)
+        return _Found(parts, attr, target, stored, parse_metadata(info.meta, info.size).digests)
 
     def _require_access(self) -> None:
         """Raises StoreRefused if the store refuses all objects, and not only one."""
@@ -235,33 +281,31 @@ class Importer:
 
     # creating
 
-    async def _create(self, found: list[_Found]) -> None:
+    async def _create(self, found: list[_Object]) -> None:
         """Creates inodes level by level, so that each parent exists before its entries."""
         wanted = {each.parts: each for each in (*self._parents(found), *found)}
         by_depth = sorted(wanted.values(), key=_depth)
         for _, level in itertools.groupby(by_depth, _depth):
             while batch := list(itertools.islice(level, ENTRIES_AT_ONCE)):
                 self._report_progress()
-                new = [each for each in batch if self._can_create(each)]
-                inos = self._next_inos(len(new))
-                for number, ino in enumerate(inos):
-                    new[number] = new[number]._replace(attr=new[number].attr._replace(ino=ino))
+                missing = [each for each in batch if self._can_create(each)]
+                new = list(map(self._inode_of, missing, self._next_inos(len(missing))))
                 self._on_objects(Kv(*row, 0) for each in new for row in each.object_records())
                 if new:
                     with trio.CancelScope(shield=True):  # the node counts on these records now
                         await self._commit(new)
 
-    def _parents(self, found: list[_Found]) -> Iterator[_Found]:
+    def _parents(self, found: list[_Object]) -> Iterator[_Object]:
         """Yields the directories above *found* that are not known yet."""
         for each in found:
             for depth in range(1, len(each.parts)):
                 parts = each.parts[:depth]
                 if parts not in self._directories:
-                    directory = listed_directory("/")
-                    attr = attr_from_listing(directory, self._owner, each.attr.mtime_ns)
-                    yield _Found(parts, attr._replace(version=0), None)
+                    key = prefixes_above(each.info.key)[depth - 1]
+                    info = ObjectInfo(key, 0, NO_ETAG, each.listed_ns, {})
+                    yield _Object(parts, info, None, each.listed_ns)
 
-    def _can_create(self, found: _Found) -> bool:
+    def _can_create(self, found: _Object) -> bool:
         has_parent = found.parts[:-1] in self._directories
         if not has_parent:
             where = b"/".join(found.parts).decode(errors="replace")
@@ -276,7 +320,7 @@ class Importer:
             for each in found:
                 self.imported += 1
                 if stat.S_ISDIR(each.attr.mode):
-                    self._directories[each.parts] = InodeNumber(each.attr.ino)
+                    self._directories[each.parts] = each.attr
         elif len(found) > 1:  # some of the names exist: create the others one by one
             for each in found:
                 await self._commit([each])
@@ -284,16 +328,19 @@ class Importer:
             await self._find_directory(found[0].parts)
 
     async def _find_directory(self, parts: tuple[bytes, ...]) -> None:
-        """Finds the inode number of a directory that already exists."""
-        key = records.name_key((self._directories[parts[:-1]], parts[-1]))
+        """Finds a directory that already exists."""
+        key = records.name_key(self._place(parts))
         kv, _ = await self._etcd.get(key)
         if kv.value is not None:
             record = records.decode(key, kv.value)
             if record.is_dir:
-                self._directories[parts] = record.ino
+                self._directories[parts] = _attr_of_directory(record)
+
+    def _place(self, parts: tuple[bytes, ...]) -> records.Place:
+        return InodeNumber(self._directories[parts[:-1]].ino), parts[-1]
 
     def _add(self, txn: Txn, each: _Found) -> None:
-        put_name(txn, (self._directories[each.parts[:-1]], each.parts[-1]), each.attr, each.target)
+        put_name(txn, self._place(each.parts), each.attr, each.target)
         for key, value in each.object_records():
             txn.put(key, value)
             if old := self._old_records.get(records.object_of(key)[1]):
@@ -322,5 +369,9 @@ def put_name(txn: Txn, place: records.Place, attr: Attr, target: bytes | None) -
         txn.put(records.sub_key(place[0], record.ino), records.encode(1))
 
 
-def _depth(found: _Found) -> int:
+def _attr_of_directory(record: records.Record) -> Attr:
+    return Attr(int(record.ino), record.mode, 2, record.uid, record.gid, 0, 0, 0, 0, 0, 0, 0)
+
+
+def _depth(found: _Object) -> int:
     return len(found.parts)

@@ -33,6 +33,7 @@ STEP = re.compile(
     re.MULTILINE,
 )
 QUERIES = ("ckptfs status", "ckptfs ls")  # a reader would repeat these
+ALICE, OLD_FILE = "7654321", "team/old-run/step-000005.pt"
 
 
 def shape_of(line: str) -> str:
@@ -49,6 +50,8 @@ class Site:
         self.bucket = rgw.new_bucket()
         self._real = {"my-bucket": self.bucket, "https://s3.example.com": rgw.endpoint_url}
         self._real["train.py"] = str(REPO_ROOT / "examples/train.py")
+        self._real["alice"] = ALICE
+        rgw.owner.put_object(Bucket=self.bucket, Key=OLD_FILE, Body=b"weights")
         (base / "bin").mkdir(parents=True)
         own = '--name ckpt --node "${HOME##*/}" --port 0 --listen 127.0.0.1 --state-dir ~/state'
         shell_commands.write_ckptfs(base / "bin/ckptfs", f'[ "$1" != mount ] || set -- "$@" {own}')
@@ -132,3 +135,6 @@ def test_guide_resumes_after_each_loss(site: Site, rgw: Rgw, loss: str) -> None:
     listing = rgw.owner.list_objects_v2(Bucket=site.bucket, Prefix="team/run/step")
     keys = [entry["Key"] for entry in listing["Contents"]]
     assert keys == [f"team/run/step-{step:06d}.pt" for step in (20, 30, 40)]
+    old_run = rgw.owner.head_object(Bucket=site.bucket, Key="team/old-run/")
+    assert old_run["Metadata"]["ckptfs-uid"] == ALICE
+    assert not rgw.owner.head_object(Bucket=site.bucket, Key=OLD_FILE)["Metadata"]  # no copy

@@ -21,7 +21,7 @@ OBJECTS = {"x": b"x", "d/f": b"d/f"}
         (["mv x y", "write x", "mv y x"], {"x": b"x", "d/f": b"d/f"}),
         (["mv x y", "write x", "rm y"], {"x": b"new", "d/f": b"d/f"}),
         (["mv x y", "ln y z", "rm y"], {"z": b"x", "d/f": b"d/f"}),
-        (["mv x t", "mv d/f x", "mv t d/f"], {"x": b"d/f", "d/f": b"x", "d/": b""}),
+        (["mv x t", "mv d/f x", "mv t d/f"], {"x": b"d/f", "d/f": b"x"}),
         (
             ["mv x d/x", "mv d e", "mkdir d", "mv e/x d/f"],
             {"d/": b"", "d/f": b"x", "e/": b"", "e/f": b"d/f"},
