@@ -2,6 +2,7 @@
 
 A descriptor keeps its backing file, and with passthrough the kernel reads that directly. If another node has written
 since the open, the newest version has another node id (replicator.metadata.inodes), and is copied over the old one.
+Without a lock, the old one gets only bytes that were appended (replicator.fallback.followed_files).
 
 Invariants:
 - Bytes that were written here and not published are never replaced.
@@ -13,12 +14,14 @@ from __future__ import annotations
 import errno
 import os
 from collections import OrderedDict
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 from weakref import WeakValueDictionary
 
 import trio
 import xxhash
 
+from fs.cache.arena import data_name
 from fs.errors import FsError
 from fs.posix.slices import copy_range
 from fs.posix.vfs import Vfs
@@ -349,13 +352,53 @@ class LockedFiles:
             raise
         return True
 
+    async def append(
+        self, own: Attr, newest: Attr, source_fd: int, drop_pages: Callable[[int], Awaitable[None]]
+    ) -> bool:
+        """Gives a node id the rest of a version that begins with its contents *own*. Raises OSError.
+
+        Returns False if it has got other contents or a writer meanwhile.
+        """
+        node = own.ino
+        async with self._busy.setdefault(node, trio.Lock()):
+            if not self._is_only_read(own):
+                return False
+            await self._vfs.prepare_overwrite(node, is_newest=False)
+            if not self._is_only_read(own):
+                return False
+            if not (self._arena.is_on_disk(node) or self._arena.admit(newest.size - own.size)):
+                raise FsError(errno.ENOSPC, f"no room for the new bytes of inode {node}")
+            with self._index.transaction():
+                self._index.set_note(f"{NOTE}{node}", b"")
+            self._vfs.half_copied[node] = False
+            with self._arena.changing(node), self._arena.opened(node) as fd:
+                await run_in_thread(overwrite, source_fd, fd, newest.size, os.fstat(fd).st_size)
+            await self._arena.places.sync(data_name(node))
+            # The kernel has filled its last page with zeros. It must lose that before it learns the size.
+            await drop_pages(node)
+            self._arena.set_times(node, own.atime_ns, newest.mtime_ns)
+            self._open_files.logs.forget_versions(node)
+            attr = self._open_files.observe(self._vfs.getattr(node))
+            with self._index.transaction():
+                self._index.set_attr(attr._replace(version=newest.version))
+                self._shared.note_copy(newest, node)
+                self._unmark(node)
+        return True
+
+    def _is_only_read(self, own: Attr) -> bool:
+        """Returns whether an outdated node id still has the version *own*, and no change of this node."""
+        node, now = own.ino, self._index.attr(own.ino)
+        if now is None or not now.cached or now.version != own.version:
+            return False
+        is_written = self._open_files.count_writers(node) or self._vfs.is_finishing(node)
+        return not is_written and self._newer(node) is not None
+
     def _unmark(self, node: int) -> None:
         self._index.db.execute("DELETE FROM note WHERE key=?", (f"{NOTE}{node}",))
         self._vfs.half_copied.pop(node, None)
 
 
-def overwrite(source: int, target: int, size: int) -> None:
-    done = 0
+def overwrite(source: int, target: int, size: int, done: int = 0) -> None:
     while done < size and (count := copy_file_range(source, target, size - done, done, done)):
         done += count
     os.ftruncate(target, done)

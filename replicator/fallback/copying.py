@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from fs.cache.arena import data_name
 from fs.errors import FsError
 from fs.storage.base import ObjectInfo, RangeReader, StoreError, TransferDamaged
 from fs.storage.checksums import hash_file
@@ -183,6 +184,25 @@ class LogCopier:
         with _as_fs_error():
             self._previous.rename(start, wanted)
 
+    async def part_from(self, node: int) -> None:
+        """Gives a previous copy its own memory before a node id grows that shares it. Raises FsError.
+
+        That of a log needs none, because only its first bytes count.
+        """
+        number = self._inodes.ino(node)
+        if (copy := self._previous.get(number)) is None or copy.is_log:
+            return
+        async with self.lock(number):
+            if self._previous.get(number) != copy or not self._is_backing_file(copy, node):
+                return
+            with _as_fs_error(), contextlib.closing(Draft(self._arena, self._space)) as draft:
+                async with draft.growing(copy.size, is_optional=True):
+                    with self._arena.opened(node, os.O_RDONLY) as fd:
+                        await draft.copy_from(fd, copy.size)
+                if self._previous.get(number) == copy:
+                    self._previous.drop(number)
+                    self._previous.put(copy, draft.fd)
+
     async def _build(
         self, wanted: PreviousCopy, start: PreviousCopy | None, source: ObjectInfo | None
     ) -> None:
@@ -208,6 +228,11 @@ class LogCopier:
                 wanted.size, os.fstat(draft.fd).st_size
             )  # that process may have truncated it
             self._previous.put(wanted._replace(size=size), draft.fd)
+
+    def _is_backing_file(self, copy: PreviousCopy, node: int) -> bool:
+        name = str(self._previous.path(copy).relative_to(self._arena.root))
+        lstat = self._arena.places.lstat
+        return os.path.samestat(lstat(name), lstat(data_name(node)))
 
     async def _append(self, draft: Draft, start: int, source: ObjectInfo) -> None:
         """Fetches *source* from *start* on, and verifies the whole file. Raises StoreError, OSError."""

@@ -20,7 +20,7 @@ from replicator.metadata.inodes import Inodes
 from replicator.metadata.lost_lines import REFUSED_EDIT, TWO_EDITORS
 from replicator.metadata.name_reader import NameReader
 from replicator.metadata.offline.etcd_access import EtcdAccess
-from replicator.metadata.origins import pack_origin
+from replicator.metadata.origins import Origin, pack_origin
 from replicator.metadata.records import (
     CONFLICT_MARK,
     EDIT_MARK,
@@ -30,6 +30,7 @@ from replicator.metadata.records import (
     Place,
     Record,
     View,
+    log_mark,
     replace,
     time_key,
     where_key,
@@ -375,13 +376,15 @@ class InodeWriter:
             return LOG_MARK
         if old is None or before.ino not in self._open_files.logs:
             return None
+        is_truncated_here = old.version == self._inodes.ahead().get(before.ino)
+        is_truncated = is_truncated_here if old.size else Origin.REPLACED in old.origin
+        mark = log_mark(old.version if is_truncated else old.truncated_after)
         is_current = self._inodes.node(old.ino) == before.ino  # else *old* may be a union
         if (old.writer == self._arena_number and is_current) or not old.size:
-            return LOG_MARK
-        is_truncated_here = old.version == self._inodes.ahead().get(before.ino)
+            return mark
         is_continued = (old.size, old.mtime_ns) == (before.size, before.mtime_ns)
         is_known = old.version == before.version or is_continued or is_truncated_here
-        return LOG_MARK if is_known else CONFLICT_MARK
+        return mark if is_known else CONFLICT_MARK
 
     def is_published(self, attr: Attr) -> bool:
         """Returns whether other nodes know a file's version."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import trio
 
@@ -371,6 +371,16 @@ class NameReader:
                 return
         await self._read_keys([where_key(ino)])
         await self._read_keys(map(name_key, self._cache.where(ino)))
+
+    async def read_inodes(self, inos: Collection[InodeNumber]) -> None:
+        """Reads the records of many files, in one request unless they have moved. Raises EtcdError."""
+        known = {ino: self._cache.places(ino)[:1] for ino in inos}
+        keys = [name_key(place) for places in known.values() for place in places]
+        async for part in in_parts(keys, KEYS_PER_READ):
+            await self._read_keys(part)
+        for ino in inos:
+            if not self._cache.places(ino):
+                await self.read_inode(ino)
 
     async def read_unknown(self, keys: Iterable[bytes]) -> None:
         """Reads keys that are not cached, many in one request. Raises EtcdError."""

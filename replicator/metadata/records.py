@@ -38,6 +38,8 @@ ROOT_PLACE: Place = (NO_INODE, b"/")
 DESCRIPTIONS = (b"time/", b"sub/")  # keys about directories: mtime, and the subdirectories
 # `Record.target` of a log. Earlier releases ignore that field in regular files.
 LOG_MARK = b"log"
+# a log that was truncated after this version
+_TRUNCATED_MARK = re.compile(rb"log truncated (\d{1,20})")
 CONFLICT_MARK = b"log conflict"  # this version has replaced lines of another node
 EDIT_MARK = b"edit"  # a writer that did not empty the file has changed it since its last whole save
 PARTS_MARK = b"parts"  # a writer has emptied the file, and written only parts of it
@@ -101,6 +103,12 @@ class Record(
         return self.is_file and (self.target or b"").startswith(LOG_MARK)
 
     @property
+    def truncated_after(self) -> int:
+        """The version of a log before its last truncation; 0: none is recorded."""
+        mark = _TRUNCATED_MARK.fullmatch(self.target or b"")
+        return int(mark[1]) if mark and self.is_file else 0
+
+    @property
     def is_edit(self) -> bool:
         return self.is_file and self.target == EDIT_MARK
 
@@ -143,6 +151,10 @@ class Record(
         """Returns whether these are older contents, published because *version* seemed to be lost."""
         mark = _FALLBACK_MARK.fullmatch(self.target or b"")
         return mark is not None and int(mark[1]) <= version < int(mark[2]) == self.version
+
+
+def log_mark(truncated_after: int) -> bytes:
+    return b"log truncated %d" % truncated_after if truncated_after else LOG_MARK
 
 
 def fallback_mark(lost: Record, version: int) -> bytes:

@@ -31,6 +31,7 @@ from mount.node.cycles import Cycles
 from mount.node.uploads import Uploads
 from replicator.etcd import Etcd, EtcdError, Txn
 from replicator.etcd_space import EtcdSpace
+from replicator.fallback.followed_files import FollowedFiles
 from replicator.joining import restore_cluster
 from replicator.locks.files import ClusterFiles
 from replicator.locks.merging import Merger
@@ -102,7 +103,7 @@ class ClusterMember:
         self.keeper_records = KeeperRecords(access.etcd, has_store=uploads is not None)
 
     def build_locks(self, vfs: Vfs) -> FileLocks:
-        """Builds the locks between nodes, and `merger`, which takes turns in their queue."""
+        """Builds the locks between nodes, `merger`, which takes turns in their queue, and `followed_files`."""
         metadata, timeout_s = self.names.metadata, self._core.settings.read_timeout_s
         queue = EtcdLockQueue(metadata, self.names.membership, timeout_s)
         self.files = files = ClusterFiles(metadata)
@@ -111,6 +112,12 @@ class ClusterMember:
         self.merger = Merger(
             vfs, metadata, files, locks.rights, self._core.tree, lambda arena: arena in arenas()
         )
+        replicas, kernel = self.replicas, self._core.kernel
+        self.followed_files = FollowedFiles(
+            vfs, locks.contents, metadata, replicas.locations, self.names.peers,
+            replicas.peer_server, replicas.log_copier, replicas.space, kernel.is_open,
+            kernel.forget_pages,
+        )  # fmt: skip
         return locks
 
     async def open_writers(self) -> list[OpenWriter] | None:
@@ -153,6 +160,7 @@ class ClusterMember:
         nursery.start_soon(self.restorer.run)
         nursery.start_soon(replicas.copier.run)
         nursery.start_soon(replicas.growing_files.run)
+        nursery.start_soon(self.followed_files.run)
         nursery.start_soon(replicas.previous_copies.run)
         nursery.start_soon(replicas.holders.run)
         nursery.start_soon(replicas.relocator.run)

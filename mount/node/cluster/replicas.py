@@ -229,6 +229,7 @@ class ClusterReplicas:
             metadata, core.own_files, locations, peers, self.space, settings.full_wait_s
         )
         log_copier = LogCopier(metadata.inodes, locations, peers, self.space, fetcher.drop)
+        self.log_copier = log_copier
         self.copier = ReplicaCopier(
             metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of,
             self.rules.any_fsync_waits, transfers=settings.transfers, has_lapsed=membership.has_lapsed,

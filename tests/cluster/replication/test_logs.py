@@ -42,7 +42,7 @@ def test_growing_log_is_read_and_copied_by_its_new_bytes(nodes):
                 log.write(line)
                 os.fsync(log.fileno())
                 wait_until(lambda: state(there) == "replicated", "the replica")
-            assert old.read() == data
+            assert old.read(len(data)) == data
         data += b"one\ntwo\nthree\n"
         assert cluster_of(one)["peer_sent_bytes"] - sent_bytes < 100
         assert there.read_bytes() == data
