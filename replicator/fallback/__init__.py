@@ -1,1 +1,1 @@
-"""Previous copies of logs and other files, which take the place of versions that are lost with their node."""
+"""Earlier copies of logs and other files: they take the place of lost versions, and grow with their files."""
