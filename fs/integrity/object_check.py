@@ -3,8 +3,9 @@
 Invariants:
 - An object is present if its ETag, or its size and checksums, are the recorded ones.
 - An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
-  uploaded. A file of another program is merely outdated, and may be evicted. So is one that a job which shares the
-  store has saved again (fs.storage.ownership).
+  uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted. So is
+  one that a job which shares the store has saved again (fs.storage.ownership).
+- If a program deletes its own object from a bucket, that is never undone.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
 - The last copy in RAM is evicted only after the store has confirmed the object. If the store does not answer, the
   record in the metadata database is enough, so that writers never wait for the network.
@@ -24,11 +25,20 @@ from typing import NamedTuple, Protocol
 import trio
 import trio.lowlevel
 
+from fs.checkpoints.names import has_weights_suffix, recognise
+from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import ObjectTable, StoredObject
-from fs.storage.base import ObjectInfo, ObjectMissing, ObjectStore, StoreError, StoreRefused
+from fs.storage.base import (
+    ObjectInfo,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+    StoreRefused,
+    as_directory,
+)
 from fs.storage.ownership import has_met_rival, is_shared
 from fs.threads import run_in_thread
-from fs.types import PROVISIONAL, Attr
+from fs.types import PROVISIONAL, Attr, Source
 from fs.upload.confirmations import not_confirmed_by_listing
 from fs.upload.context import TransferContext
 from fs.upload.proof import KnownObject, is_from_ckptfs, unless_touched
@@ -47,10 +57,6 @@ CHECK_PAUSE_FACTOR = 20  # pause after a check of all objects, as a multiple of 
 _LOST_WARNING = (
     "lost files: {}, missing from the store and from all nodes{}; "
     "restore the objects, or delete the files"
-)
-_OUTDATED_WARNING = (
-    "outdated files: {}, replaced in the store by another program{}; "
-    "read the new contents through a mount with --read-only"
 )
 
 
@@ -155,6 +161,7 @@ class ObjectCheck:
     ) -> None:
         self.requeued = 0  # objects that were to be uploaded again
         self._store = transfer.store
+        self._is_bucket = as_directory(transfer.store) is None
         self._transfer = transfer
         self._objects = transfer.objects
         self._activity = activity
@@ -206,19 +213,45 @@ class ObjectCheck:
             self._records.renew(found._replace(etag=answer.etag))
         elif isinstance(answer, ObjectInfo | ObjectMissing) and await self._activity.follows(found):
             return  # a user has removed STOP, which must not return
-        elif is_updated_by_its_owner(self._objects, found, answer) or self._is_of_rival(answer):
+        elif self._is_outdated(found, answer) or self._is_of_rival(answer):
             self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):
             if isinstance(answer, ObjectInfo):
                 with self._transfer.index.transaction():
                     self._objects.mark_replaced(found)
             checked.missing.add(found.key)
-            self._is_due = True
-            await self._restore(found)
+            if self._is_theirs(found):
+                self._lost[found.key] = found  # until its name goes
+            else:
+                self._is_due |= not (self._is_bucket and self.lacks(found))
+                await self._restore(found)
         elif found.version == PROVISIONAL and isinstance(answer.__cause__, PermissionError):
             return  # a colleague's private file, of which the mount knows only the name
         else:
             checked.unknown[found.key] = answer
+
+    def _is_outdated(self, found: StoredObject, answer: ObjectInfo | StoreError) -> bool:
+        """Returns whether the change of an object costs the mount nothing that it has saved."""
+        if not self._is_bucket:
+            return is_updated_by_its_owner(self._objects, found, answer)
+        if isinstance(answer, ObjectMissing):  # STOP has gone; missing weights must fail `wait`
+            is_of_save = has_weights_suffix(found.key) or recognise(found.key) is not None
+            return self._is_theirs(found) and not is_of_save
+        if not isinstance(answer, ObjectInfo) or not self._is_named_file(found):
+            return False
+        if self._transfer.remote is not None:
+            return found.version < MAX_VERSION  # the versions that a cluster saves are larger
+        source = self._transfer.arena.sources.of(found.ino, found.version)
+        return found.is_foreign or source is Source.STORE
+
+    def _is_theirs(self, found: StoredObject) -> bool:
+        """Returns whether a file shows an object that another program has put into a bucket."""
+        return self._is_bucket and found.is_foreign and self._is_named_file(found)
+
+    def _is_named_file(self, found: StoredObject) -> bool:
+        attr = self._transfer.paths.find(found.key)
+        is_here = self._records.is_publisher()  # other nodes know only the names that they use
+        return stat.S_ISREG(found.mode) and (attr is not None or not is_here)
 
     def _is_of_rival(self, answer: ObjectInfo | StoreError) -> bool:
         return (
@@ -330,13 +363,15 @@ class ObjectCheck:
     # all objects
 
     async def run(self) -> None:
-        """Checks all objects whenever one was missing or the store refused a request (for example: no such bucket)."""
+        """Checks all objects whenever one was missing, or a directory has refused a request.
+
+        fs.integrity.bucket_watch notices by itself that a bucket was replaced, or that a lost object is back.
+        """
         refusals = self._activity.refusals()
         while True:
             await trio.sleep(POLL_INTERVAL_S)
-            if not self._records.is_publisher() or (
-                not self._is_due and self._activity.refusals() == refusals
-            ):
+            has_refused = not self._is_bucket and self._activity.refusals() != refusals
+            if not (self._records.is_publisher() and (self._is_due or has_refused)):
                 continue
             refusals, self._is_due = self._activity.refusals(), False
             began_s = trio.current_time()
@@ -358,13 +393,9 @@ class ObjectCheck:
         return True
 
     def warnings(self, *, with_name: bool) -> list[str]:
-        """Returns warnings for `ckptfs status` about lost and outdated files. *with_name*: they name the first."""
-        self._outdated = {
-            key: found for key, found in self._outdated.items() if self._objects.get(key) == found
-        }
-        warnings = []
-        for keys, text in ((self._lost, _LOST_WARNING), (self._outdated, _OUTDATED_WARNING)):
-            if keys:
-                first = f" (the first: {self._store.url(min(keys))})" if with_name else ""
-                warnings.append(text.format(len(keys), first))
-        return warnings
+        """Returns the warning of `ckptfs status` about lost files, if any. *with_name*: it names the first."""
+        self.count_lacking()
+        if not self._lost:
+            return []
+        first = f" (the first: {self._store.url(min(self._lost))})" if with_name else ""
+        return [_LOST_WARNING.format(len(self._lost), first)]

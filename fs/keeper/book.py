@@ -206,6 +206,7 @@ class SeriesBook:
         self.checks_manifests = False  # fs.integrity.checkpoint_check runs, and fills `damaged`
         self.unchecked: set[KeptSeries] = set()  # they wait for that
         self.damaged: dict[str, DamagedSave] = {}  # by series
+        self.half_copied: set[str] = set()  # keys (fs.integrity.unfinished_copies)
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records

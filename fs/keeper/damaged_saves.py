@@ -43,6 +43,11 @@ def without_damaged(
     is_stored: Callable[[SavedFile], bool],
 ) -> list[WholeSave]:
     """Returns the candidates that may become targets. Those of an earlier mount first need a check of its manifest."""
+    if book.half_copied:
+        keys = book.half_copied
+        candidates = [
+            save for save in candidates if not save.files or save.largest().key not in keys
+        ]
     if book.checks_manifests and not series.is_checked:
         known = series.record.checkpoints()
         for number, save in enumerate(candidates):

@@ -45,9 +45,6 @@ NEVER_S = float("-inf")
 class _ReadOnlyOwner:
     """Implements fs.metadata.bucket_catalog.BucketOwner for a mount that changes nothing."""
 
-    def note(self, attr: Attr) -> None:
-        pass
-
     def creates(self, request: int, name: bytes) -> bool:
         return False
 

@@ -66,6 +66,11 @@ class StoredObject(NamedTuple):
         return is_current and (self.mode, self.uid, self.gid) == (attr.mode, attr.uid, attr.gid)
 
     @property
+    def is_foreign(self) -> bool:
+        """Whether another program has written this object of a bucket. Its file then has the object's own time."""
+        return self.mtime_ns in (self.at_ns, self.at_ns - self.at_ns % 10**9)  # HEAD has seconds
+
+    @property
     def named_keys(self) -> tuple[str, ...]:
         """The keys that the contents name, if the object is a pointer."""
         return tuple(self.names.split(SEPARATOR)) if self.names else ()

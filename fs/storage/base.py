@@ -251,6 +251,10 @@ class ObjectStore(Protocol):
         """Returns the unfinished multipart uploads to a key."""
         ...
 
+    def begun_keys(self, prefix: str) -> dict[str, int]:
+        """Returns the first keys with *prefix* that have unfinished uploads, and when the last one of each began."""
+        ...
+
     def parts(self, key: str, upload_id: str) -> list[UploadedPart]:
         """Returns the stored parts of a multipart upload. Raises UploadMissing."""
         ...

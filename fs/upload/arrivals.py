@@ -3,8 +3,8 @@
 Invariants:
 - Nothing here changes the store.
 - A name is added only if the mount has neither the name nor a record of its object. So no deleted file returns.
-- A file is updated or removed only while the mount has not changed it, and its contents are another program's or the
-  mount covers the store. Without that cover, the safe checkpoint is only when a process cannot read it any more.
+- A file is updated or removed only while the mount has no pending change of it. The watch of the store decides which
+  files follow it at all: fs.upload.store_watch for a directory, fs.integrity.bucket_watch for a bucket.
 - The key is claimed meanwhile, so that no round takes a half-recorded change for a difference.
 """
 
@@ -20,6 +20,7 @@ import trio
 from fs.checkpoints.pointers import is_tracker, may_point, mentions
 from fs.errors import CkptfsError
 from fs.metadata.bucket_entries import (
+    MAX_VERSION,
     attr_from_listing,
     attr_from_metadata,
     listed_directory,
@@ -36,6 +37,9 @@ from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
 from fs.upload.publisher import Publisher
+
+MAX_REMEMBERED = 100_000
+NOBODY = -1  # a user without files
 
 
 class Arrival(NamedTuple):
@@ -91,6 +95,7 @@ class Arrivals:
         self._objects = publisher.transfer.objects
         self._names = names
         self._updates = updates_of(publisher.transfer.store)
+        self.added: dict[str, int] = {}  # sizes of the latest files, until `restore` counts them
 
     def _directory_of(self, key: str) -> Attr | None:
         prefix = parent_of(key)
@@ -127,6 +132,14 @@ class Arrivals:
             return False
         return self._names.denies(directory.ino, last_name(key))
 
+    def is_missed(self, key: str) -> bool:
+        """Like `is_unknown`, also if the directories above a key are unknown too."""
+        if path_of_key(key) is None or HIDDEN in key.split("/"):
+            return False
+        steps = (*prefixes_above(key), key)
+        first = next((step for step in steps if self._transfer.paths.find(step) is None), "")
+        return bool(first) and self.is_unknown(first)
+
     async def unknown_at(self, path: str) -> list[str]:
         """Returns the keys at and below a path that the store has, and that have neither a name nor a record."""
         keys = await run_in_thread(self._keys_at, path, self._root(), abandon_on_cancel=True)
@@ -138,7 +151,7 @@ class Arrivals:
         sizes, find = [], self._transfer.paths.find
         for key in keys:
             for step in (*prefixes_above(key), key):
-                if find(step) is None and not await self.follow(step, None) and find(step) is None:
+                if not await self._add_name(step):
                     raise CkptfsError(
                         f"{step} was deleted in the mount, or is being changed; try again"
                     )
@@ -146,14 +159,40 @@ class Arrivals:
                 sizes.append(attr.size)
         return sizes
 
+    async def add(self, key: str, size: int) -> bool:
+        """Adds an object and its directories, unless lookups would find them. Returns False if that has to wait."""
+        for step in (*prefixes_above(key), key):
+            if self.is_missed(key) and not await self._add_name(step):
+                return False
+        if not key.endswith("/"):
+            self.added[key] = size
+        if len(self.added) > MAX_REMEMBERED:
+            del self.added[next(iter(self.added))]
+        return True
+
+    def has_room(self, key: str) -> bool:
+        """Returns whether the owner of a new name would keep half of a user's room for names, which jobs need."""
+        above = filter(None, map(self._transfer.paths.find, reversed(prefixes_above(key))))
+        files_left = self._transfer.index.files_left
+        return 2 * files_left(next(above, self._root()).uid) > files_left(NOBODY)
+
+    async def _add_name(self, key: str) -> bool:
+        """Returns whether a key has its name now."""
+        find = self._transfer.paths.find
+        while find(key) is None and not await self.follow(key, None):
+            if (claim := self._publisher.claimed.get(key)) is None:
+                return find(key) is not None
+            await claim.wait()  # the watch or a command is adding it
+        return True
+
     def _keys_at(self, path: str, root: Attr) -> list[str]:
-        store = self._transfer.store
-        page = store.list(path + "/", deep=True)
+        store, prefix = self._transfer.store, f"{path}/".lstrip("/")
+        page = store.list(prefix, deep=True)
         keys = [listed.key for listed in page.objects]
         while page.next_token is not None:
-            page = store.list(path + "/", deep=True, token=page.next_token)
+            page = store.list(prefix, deep=True, token=page.next_token)
             keys += [listed.key for listed in page.objects]
-        if not keys and read_arrival(store, path, root) is not None:
+        if path and not keys and read_arrival(store, path, root) is not None:
             keys = [path]
         return [key for key in keys if path_of_key(key) and HIDDEN not in key.split("/")]
 
@@ -247,9 +286,11 @@ class Arrivals:
                 old.mode,
                 old.size,
             )
-            if is_same or stat.S_ISDIR(old.mode) or old.is_provisional:
+            if is_same or stat.S_ISDIR(old.mode):
                 return True
-        if new is not None and stat.S_ISREG(old.mode) and stat.S_ISREG(new.attr.mode):
+        # With a bucket, a large version shows that the cluster has saved a file (fs.integrity.object_check).
+        is_saved = old.version >= MAX_VERSION and as_directory(transfer.store) is None
+        if new and stat.S_ISREG(old.mode) and stat.S_ISREG(new.attr.mode) and not is_saved:
             return await self._names.update(parent, name, old, new)
         if not await self._names.remove(parent, name, old, is_replaced=new is not None):
             return False

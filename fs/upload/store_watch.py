@@ -1,5 +1,7 @@
 """Polls a directory store for files that other programs add, change or remove. NFS and Lustre report no events.
 
+fs.integrity.bucket_watch does the same for a bucket, which has listings in place of the status of a directory.
+
 Invariants:
 - One pass is bounded. It looks at the newest and the topmost directories and files, and at the others in turn.
 - The files of the job are followed only if the mount covers the store. Otherwise a change of the safe checkpoint goes

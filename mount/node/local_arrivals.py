@@ -34,6 +34,8 @@ class LocalArrivals:
 
     async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
         core, version = self._core, old.version + 1
+        if old.is_provisional:  # the kernel has never looked it up; this lookup reads the object
+            return await self._bucket.lookup(parent, name) is not None
         if old.nlink > 1 or core.open_files.is_open(old.ino):
             # The name gets a new inode. It is resolved, so the unlink does not wait.
             removed = await self._bucket.unlink(parent, name, time.time_ns(), Op(0, 0))

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from fs.fuse import exits
+from fs.integrity.bucket_watch import BucketWatch
 from fs.integrity.verifier import StoredFiles, Verifier
 from fs.keeper.keeper import Keeper
 from fs.keeper.local_site import LocalSite
@@ -28,6 +29,7 @@ from fs.threads import run_in_thread
 from fs.upload.arrivals import Arrivals
 from fs.upload.covered_watch import CoveredWatch
 from fs.upload.store_watch import StoreWatch
+from mount.node.bucket_looks import BucketLooks
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.copies import Copies
@@ -59,7 +61,7 @@ class Node:
 
     - `cache`: None if files have no copies elsewhere, and there is no local disk.
     - `store`: the object store, or None. `uploads`, `arrivals`: None without one, and on a read-only mount.
-    - `store_watch`: None unless it uploads to a directory. `store_looks`: None unless the mount also covers that.
+    - `store_watch`: None like `uploads`. `store_looks`: also None for a directory that the mount does not cover.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`, `historian`: None if the mount keeps no checkpoints. In a cluster, they run only on the elected node.
     - `locks`: None without a cluster, where the kernel executes flock(2). The session runs them.
@@ -108,15 +110,20 @@ class Node:
             self.uploads.arrivals = self.arrivals
         self.store_watch, self.store_looks = self._build_watch()
 
-    def _build_watch(self) -> tuple[StoreWatch | None, StoreLooks | None]:
+    def _build_watch(
+        self,
+    ) -> tuple[StoreWatch | BucketWatch | None, StoreLooks | BucketLooks | None]:
         uploads, arrivals = self.uploads, self.arrivals
-        directory = None if uploads is None else as_directory(uploads.transfer.store)
-        if uploads is None or arrivals is None or directory is None:
+        if uploads is None or arrivals is None:
             return None, None
+        book = uploads.schedule.book
+        if (directory := as_directory(uploads.transfer.store)) is None:
+            ownership = uploads.claim.ownership
+            watch = BucketWatch(uploads.publisher, arrivals, uploads.object_check, ownership)
+            return watch, BucketLooks(self.core, self.coordinator, arrivals, book)
         parts = directory, uploads.transfer, arrivals, uploads.object_check.check
         if not directory.is_covered or self._store_opens is None:
             return StoreWatch(*parts), None
-        book = uploads.schedule.book
         looks = StoreLooks(
             self.core, directory, self.coordinator, arrivals, book, self._store_opens
         )

@@ -41,6 +41,7 @@ class StoreLooks:
     """Implements fs.fuse.operations.LookObserver. `run` must be running."""
 
     cache_timeout_s = INTERVAL_S
+    listing_timeout_s = 0.0  # a listing compares only names
 
     def __init__(
         self,

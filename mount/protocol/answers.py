@@ -466,9 +466,13 @@ class StatesAnswer(Answer):
 
 
 class ImportAnswer(Answer):
-    """*timed_out*: only a part of the names is imported; ask again."""
+    """*timed_out*: only a part of the names is imported; ask again.
+
+    *is_small*: the publisher follows the whole bucket, so no program has to wait for a listing.
+    """
 
     timed_out: bool = False
+    is_small: bool = False
 
 
 class FsyncAnswer(Answer):

@@ -14,6 +14,7 @@ import trio
 
 from fs.checkpoints.records import OpenWriter
 from fs.metadata.object_table import StoredObject
+from fs.storage.base import as_directory
 from fs.storage.object_metadata import parse_metadata
 from fs.types import Attr, InodeNumber
 from fs.upload.arrivals import Arrival
@@ -47,6 +48,8 @@ class ClusterArrivals:
         self._differences = publisher.differences
         self._index = publisher.transfer.index
         self._objects = publisher.transfer.objects
+        self._paths = publisher.transfer.paths
+        self._is_bucket = as_directory(publisher.transfer.store) is None
         self._catch_up = catch_up
 
     def denies(self, parent: int, name: bytes) -> bool:
@@ -81,7 +84,7 @@ class ClusterArrivals:
         txn, attr = self._leader.transaction(), new.attr
         if (before := await self._require_unchanged(txn, key, old)) is None:
             return False
-        if before.writer and any(each.key == new.info.key for each in await self._writers()):
+        if (before.writer or self._is_bucket) and await self._is_written(new.info.key):
             return False
         version = version_above(arena_of(old.version), old.version)  # the key of its record stays
         record = records.replace(
@@ -100,6 +103,8 @@ class ClusterArrivals:
         place, txn = self._index.place(parent, name), self._leader.transaction()
         if (record := await self._require_unchanged(txn, records.name_key(place), old)) is None:
             return False
+        if self._is_bucket and await self._is_written(self._paths.key(parent, name)):
+            return False  # a lifecycle rule has deleted last.pt, and another node is just overwriting it
         txn.delete(records.name_key(place)).put(
             records.time_key(place[0]), records.encode(time.time_ns())
         )
@@ -108,6 +113,9 @@ class ClusterArrivals:
             txn.delete(records.time_key(record.ino)).delete(records.sub_key(place[0], record.ino))
         _release_copies(txn, record, records.replace(record, links=0))
         return await self._commit(txn, records.where_key(record.ino), None)
+
+    async def _is_written(self, key: str | None) -> bool:
+        return any(each.key == key for each in await self._writers())
 
     async def _require_unchanged(self, txn: Txn, key: bytes, old: Attr) -> records.Record | None:
         """Returns the record of a name if it is the only name of this version, which *txn* then requires."""

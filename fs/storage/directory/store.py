@@ -380,6 +380,9 @@ class DirectoryStore:
         with self._errors("listing the uploads of", key):
             return self._uploads.pending(key)
 
+    def begun_keys(self, prefix: str) -> dict[str, int]:
+        return {}  # other programs write their files in place
+
     def parts(self, key: str, upload_id: str) -> list[UploadedPart]:
         with self._errors("listing the parts of", key, upload_id):
             return self._uploads.parts(key, upload_id)

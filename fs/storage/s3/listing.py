@@ -45,6 +45,15 @@ class S3Listing:
                 found.append(PendingUpload(upload["UploadId"], started_ns))
         return found
 
+    def begun_keys(self, prefix: str) -> dict[str, int]:
+        answer = self._client.call("list_multipart_uploads", prefix, MaxUploads=self.page_size)
+        begun: dict[str, int] = {}
+        for upload in answer.get("Uploads", ()):
+            if self._is_below(upload.get("Key"), prefix):
+                key = upload["Key"][len(self._start) :]
+                begun[key] = max(begun.get(key, 0), nanoseconds(upload.get("Initiated")) or 0)
+        return begun
+
     def parts(self, key: str, upload_id: str) -> list[UploadedPart]:
         """Returns the parts that an upload has."""
         found: dict[int, UploadedPart] = {}

@@ -33,7 +33,8 @@ def restore(path: str, new_path: str | None, as_json: bool) -> None:
     """Restore PATH, a deleted checkpoint that a rule (`retain`) keeps in the store.
 
     `ckptfs ls --store` lists such checkpoints. Contents are downloaded when they are read. If the command was
-    interrupted, run it again: it restores the remaining files.
+    interrupted, run it again: it restores the remaining files. It also shows objects that another program has just
+    added at or below PATH.
 
     --to downloads and copies the checkpoint, which is visible at PATH meanwhile. The original stays retained.
 

@@ -13,6 +13,7 @@ from fs.upload.collisions import DISPLACED, FORKED, SHARING_REMEDY, Collision, l
 from mount.control.handlers.drain import upload_until
 from mount.node.job import Job
 from mount.node.node import Node
+from mount.node.store_looks import StoreLooks
 from mount.node.unreplicated import find_unreplicated, first_reports
 from mount.protocol.answers import DrainAnswer, UnsavedReport
 from mount.protocol.requests import JobEndRequest
@@ -31,7 +32,8 @@ async def _conflicts(node: Node) -> list[UnsavedReport]:
         UnsavedReport(one.key, 0, int(one.at_s * 1e9), "conflict", one.text())
         for one in (*lost_updates(node.core.index, updates.has_commits), *crossed)
     ]
-    for info in await node.store_looks.shared_databases() if node.store_looks else ():
+    looks = node.store_looks
+    for info in await looks.shared_databases() if isinstance(looks, StoreLooks) else ():
         text = (
             f"another program updates {info.key} too, which can make calls fail; {SHARING_REMEDY}"
         )

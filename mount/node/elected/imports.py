@@ -1,24 +1,32 @@
-"""The publisher's answers to nodes that need names from a directory store."""
+"""The publisher's answers to nodes that need names from the store."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
 
 import trio
 
+from fs.errors import FsError
+from fs.integrity.bucket_watch import BucketWatch
+from fs.integrity.checkpoint_check import CONFIRM_S
 from fs.storage.base import StoreError, StoreRefused
 from fs.storage.directory.updated_files import updates_of
 from fs.storage.object_metadata import name_of_part
 from fs.upload.covered_watch import CoveredWatch
 from mount.node.job import Job
 from mount.node.node import Node
-from mount.protocol.answers import ImportAnswer
+from mount.node.paths import walk
+from mount.protocol.answers import DamageReport, ImportAnswer
+from mount.protocol.errors import CommandError
+from mount.protocol.permissions import HIDDEN, caller, visible
 from mount.protocol.requests import CompareRequest, ImportRequest
 from replicator.etcd import EtcdError
 
 log = logging.getLogger("ckptfs.discovery")
 
 WORK_S = 1.0  # then the node that waits hears of the progress, and asks again
+LISTING_S = 0.8  # the same for a bucket: less than a node waits (mount.node.bucket_looks)
 
 
 async def import_names(node: Node, request: ImportRequest, job: Job) -> ImportAnswer | None:
@@ -56,4 +64,37 @@ async def compare(node: Node, request: CompareRequest, job: Job) -> ImportAnswer
             if request.is_awaited:
                 await watch.add_more(request.listed)
             return ImportAnswer(timed_out=watch.is_partial(request.listed))
+    elif isinstance(watch, BucketWatch):
+        return await _compare_bucket(watch, request)
     return ImportAnswer()
+
+
+async def _compare_bucket(watch: BucketWatch, request: CompareRequest) -> ImportAnswer:
+    watch.note(request.keys)
+    if (prefix := request.listed) is None:
+        return ImportAnswer(is_small=watch.is_small)
+    with trio.move_on_after(LISTING_S):
+        await watch.compare(prefix)
+    return ImportAnswer(watch.is_busy(prefix), watch.is_small)
+
+
+async def find_copies(node: Node, key: str) -> None:
+    """Asks a bucket into which checkpoints at or below a key other programs are still uploading."""
+    if isinstance(watch := node.store_watch, BucketWatch):
+        with trio.move_on_after(CONFIRM_S), contextlib.suppress(StoreError):
+            await watch.copies.confirm(key)
+
+
+async def report_copies(node: Node, key: str) -> list[DamageReport]:
+    """Returns the checkpoints at or below a key that other programs have not finished copying."""
+    watch, reports = node.store_watch, []
+    for place, copy in watch.copies.at_or_below(key) if isinstance(watch, BucketWatch) else ():
+        warning = f"{place.name or './'}: {copy.warning()}"
+        report = DamageReport(place.prefix, list(copy.files), copy.reason(), warning)
+        # a single mount reads the permissions of a directory when it is first used
+        with trio.move_on_after(CONFIRM_S), contextlib.suppress(CommandError, FsError):
+            if not caller.get().is_manager:
+                await walk(node.vfs, b"/".join(map(name_of_part, report.paths[0].split("/")[:-1])))
+        if caller.get().is_manager or visible(report.paths[0], node.core.index, "key") != HIDDEN:
+            reports.append(report)
+    return reports

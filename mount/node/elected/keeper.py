@@ -180,6 +180,8 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
 async def _is_still_stored(node: Node, save: WholeSave | None) -> bool:
     """Returns False if a check has shown that the store lacks a part of a safe save."""
     uploads, damaged = node.uploads, {one.largest for one in _keeper(node).book.damaged.values()}
+    if save is not None and save.files and save.largest().key in _keeper(node).book.half_copied:
+        return False
     if save is None or uploads is None or not (damaged or uploads.object_check.has_missed):
         return True
     carried = {key for key in save.carried if not is_index(key)}

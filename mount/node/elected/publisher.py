@@ -14,6 +14,7 @@ from fs.integrity.object_check import OBJECTS_AT_ONCE
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
 from fs.upload.durability import Durable
+from mount.node.elected.imports import find_copies, report_copies
 from mount.node.job import Job
 from mount.node.node import Node
 from mount.node.owners import own_files, require_own
@@ -78,7 +79,10 @@ async def confirm_checkpoints(node: Node, request: ConfirmRequest, job: Job) -> 
     uploads, key = node.require_uploads(), key_of(request.path)
     # Otherwise each command would leave more threads behind that wait for a silent store.
     is_silent = uploads.metered_store.silent_for_s() >= COMMAND_S
-    is_confirmed = not is_silent and await uploads.checkpoint_check.confirm(key)
+    async with trio.open_nursery() as nursery:
+        if not is_silent:
+            nursery.start_soon(find_copies, node, key)
+        is_confirmed = not is_silent and await uploads.checkpoint_check.confirm(key)
     if uploads.object_check.has_missed:
         await uploads.differences.update()  # so the status counts the files to upload again
     damaged = [
@@ -91,6 +95,7 @@ async def confirm_checkpoints(node: Node, request: ConfirmRequest, job: Job) -> 
         for save in uploads.checkpoint_check.damaged(key)
         if visible(save.directory + save.files[0], node.core.index, "key") != HIDDEN
     ]
+    damaged += await report_copies(node, key)
     return ConfirmAnswer(not is_confirmed, uploads.object_check.has_missed, damaged)
 
 

@@ -14,6 +14,7 @@ from functools import partial
 
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError, FsError
+from fs.integrity.bucket_watch import BucketWatch
 from fs.metadata.bucket_catalog import BucketCatalog
 from fs.metadata.bucket_entries import DIRECTORY_MODE
 from fs.posix.names import ASIDE_PLACE
@@ -23,7 +24,7 @@ from fs.threads import in_slices
 from fs.types import PROVISIONAL, RENAME_NOREPLACE, ROOT_INO, Attr, Change, Op
 from mount.node.job import Job
 from mount.node.node import Node
-from mount.node.owners import has_own_objects, require_own, require_own_objects, require_reachable
+from mount.node.owners import has_own_objects, require_own_objects, require_reachable
 from mount.node.paths import key_of, walk
 from mount.protocol.answers import Answer, RestoreAnswer, RetainedAnswer, RetainedReport
 from mount.protocol.errors import Denied, NoSuchFile
@@ -68,16 +69,34 @@ async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
         with contextlib.suppress(NoSuchFile, Denied):  # it may only not have been used yet
             attr, _ = await walk(node.vfs, name_of_part(key))
             await node.cluster.catalog.import_tree(attr.ino)
-    keys = await node.arrivals.unknown_at(key) if key else []
-    if not keys and node.core.paths.find(key) is not None:
-        raise CkptfsError("exists already")
-    if not keys:
-        raise CkptfsError("neither the mount nor the store has it")
-    require_own(os.getuid())
+    arrivals, below = node.arrivals, f"{key}/".lstrip("/")
+    keys = await arrivals.unknown_at(key)
+    if not key:  # lookups find the rest, of which there may be millions
+        keys = [one async for one in in_slices(keys) if arrivals.is_missed(one)]
+    # The watch may have been faster than the command.
+    shown = [one async for one in in_slices(list(arrivals.added)) if f"{one}/".startswith(below)]
+    keys, shown = await _reachable(node, keys), await _reachable(node, shown)
+    exists = not key or node.core.paths.find(key) is not None
+    if key and not keys and not (shown and exists):
+        raise CkptfsError("exists already" if exists else "neither the mount nor the store has it")
     if not imports:
         raise CkptfsError("another program has added it to the store; restore it without --to")
-    sizes = await node.arrivals.add_all(keys)
+    sizes = await arrivals.add_all(keys)
+    counted = {one: arrivals.added.pop(one, 0) for one in shown}
+    sizes += (counted[one] for one in counted.keys() - {*keys})
+    if isinstance(node.store_watch, BucketWatch):
+        node.store_watch.copies.accept(key)
     return RestoreAnswer(len(sizes), sum(sizes))
+
+
+async def _reachable(node: Node, keys: list[str]) -> list[str]:
+    """Leaves out the keys in directories that the caller may not enter."""
+    reachable = []
+    async for key in in_slices(keys):
+        with contextlib.suppress(Denied):
+            require_reachable(node.vfs.index, key)
+            reachable.append(key)
+    return reachable
 
 
 async def _restore(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
@@ -86,9 +105,9 @@ async def _restore(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
     require_reachable(node.vfs.index, key)
     await differences.update()
     has_path = transfer.paths.find(key) is not None
-    found = in_slices(transfer.objects.at_or_below(key))
+    found = in_slices(transfer.objects.at_or_below(key) if key else ())
     objects = [each async for each in found if transfer.paths.find(each.key) is None]
-    if not key or not objects:
+    if not objects:
         return await _import(node, key, imports=imports)
     require_own_objects(node.vfs.index, objects)
     if differences.count(key):

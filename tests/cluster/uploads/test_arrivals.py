@@ -75,6 +75,35 @@ def test_mounts_follow_a_directory_store(nodes, make_mount, store, count):
         nodes.agree()
 
 
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_mounts_follow_a_bucket(nodes, make_mount, rgw, credentials, count):
+    bucket = s3_store(rgw, "run")
+    for key in ("replaced.json", "old/deleted.json"):
+        bucket.put(key, b"1", {})
+    mount = start(
+        nodes, make_mount, count, "--durable", bucket.describe(), "--s3-endpoint", rgw.endpoint_url
+    )[-1]
+    assert [path.read_bytes() for path in mount.path.rglob("*.json")] == [b"1", b"1"]
+    assert not (mount.path / "base").exists()  # the kernel caches that
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
+    bucket.start("base/step 1+ü/step_1/b.data", {}, 5 << 20)
+    expected = {"base/step 1+ü/step_1/a.data": bytes(2 << 20), "replaced.json": b"22"}
+    for key, data in expected.items():
+        bucket.put(key, data, {})
+    for key in ("old/deleted.json", "old/"):
+        bucket.delete(key)
+
+    def has_followed():
+        with contextlib.suppress(OSError):  # the old contents may have left the RAM
+            is_same = all((mount.path / key).read_bytes() == data for key, data in expected.items())
+            return is_same and not (mount.path / "old").exists()
+
+    wait_until(has_followed, "the changes")
+    latest = mount.cli("latest", str(mount.path / "base/step 1+ü"), check=False)
+    assert latest.returncode and "has not finished uploading b.data" in latest.stderr
+    assert [key for key in listed(bucket, deep=True)[0] if key[-1] != "/"] == sorted(expected)
+
+
 @pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_restore_imports_objects_from_s3(nodes, make_mount, rgw, credentials, count):
     bucket = s3_store(rgw, "run")

@@ -228,6 +228,11 @@ class MemoryStore:
         ]
 
     @_with_faults
+    def begun_keys(self, prefix: str) -> dict[str, int]:
+        uploads = self._uploads.values()
+        return {one.key: one.started_ns for one in uploads if one.key.startswith(prefix)}
+
+    @_with_faults
     def parts(self, key: str, upload_id: str) -> list[UploadedPart]:
         found = sorted(self._upload(key, upload_id).parts.items())
         return [UploadedPart(number, len(part.data), part.etag) for number, part in found]
