@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.deploy.platforms import downloads, virtual_machine
+from tests.deploy.platforms.training.programs import install as install_training
 from tests.support.harness import REPO_ROOT
 
 CONTRACT = "tests/fs/storage/test_contract.py"
@@ -122,6 +123,11 @@ def on_nfs() -> bool:
     return virtual_machine.run_tests(machine, tests, compiler, has_archive=True)
 
 
+def with_training(*names: str) -> bool:
+    install_training()  # the tests have no network
+    return run_pytest(Path("/usr/bin"), *(f"tests/deploy/platforms/training/{n}.py" for n in names))
+
+
 def check_workflows() -> bool:
     environment = downloads.cached("actionlint", lambda into: downloads.conda(into, "actionlint"))
     show_versions(environment, "actionlint")
@@ -143,6 +149,7 @@ PARTS: dict[str, Callable[[], bool]] = {
     "frameworks": partial(run_module, "restarts", "-k", "submitit or lightning"),
     "apptainer": partial(run_module, "apptainer"),
     "outputs": partial(run_pytest, Path("/usr/bin"), "tests/deploy/platforms/outputs.py"),
+    "training": partial(with_training, "losses", "small_files", "existing_run"),
     "nfs": on_nfs,
     "installation": partial(run_module, "installation"),
     "python3.12": partial(on_python, "3.12"),

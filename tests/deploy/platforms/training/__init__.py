@@ -1,0 +1,1 @@
+"""Real DeepSpeed, megatron-core, MLflow, TensorBoard and the AWS command line, on three nodes with S3."""

@@ -1,0 +1,3 @@
+from tests.deploy.platforms.training.team import team
+
+__all__ = ["team"]
