@@ -21,7 +21,7 @@ def replace(path: Path, text: str) -> None:
 
 
 def rewrite(path: Path, text: str) -> None:
-    """Writes in place, like DeepSpeed and Megatron."""
+    """Writes in place, like DeepSpeed 0.17 and Megatron."""
     path.write_text(text)
 
 

@@ -108,7 +108,15 @@ def test_latest_knows_the_names_of_frameworks(mount: Mount, run: Path) -> None:
     (megatron / "latest_checkpointed_iteration.txt").write_text("200")
     assert latest(mount, megatron, "--link") == ["iter_0000200"]
     assert (megatron / "latest/mp_rank_00/model_optim_rng.pt").exists()
-    deepspeed = make("deepspeed", *(f"global_step{step}/a_model_states.pt" for step in (9, 10)))
+    # that was its legacy format; megatron-core writes these files
+    files = "common.pt", "__0_0.distcp", "__0_1.distcp", ".metadata", "metadata.json"
+    core = make("core", *(f"iter_0000{step}/{name}" for step in (100, 200) for name in files))
+    for step in (100, 200):
+        (core / "latest_checkpointed_iteration.txt").write_text(str(step))
+        assert latest(mount, core) == [f"iter_0000{step}"]
+    files = "mp_rank_00_model_states.pt", "zero_pp_rank_0_mp_rank_00_optim_states.pt"
+    deepspeed = make("deepspeed", *(f"global_step{n}/{name}" for n in (9, 10) for name in files))
+    make("deepspeed", "zero_to_fp32.py")
     (deepspeed / "latest").write_text("global_step9")
     assert latest(mount, deepspeed) == ["global_step9"]
     shutil.rmtree(deepspeed / "global_step9")
