@@ -41,8 +41,7 @@ from fs.upload.differences import Difference, Version
 from fs.upload.object_writer import Check, ObjectWriter
 from fs.upload.proof import head_or_none
 
-SECOND_NS = 10**9
-CHOWN_PAUSE_NS = 30 * SECOND_NS  # without a change of an owner; then no `chown -R` is running
+CHOWN_PAUSE_NS = 30 * 10**9  # without a change of an owner; then no `chown -R` is running
 DIRECTORY_MAY_FOLLOW = UploadDecision(
     UploadAction.HOLD, "its new owner needs no copy if its directory gets that owner too"
 )
@@ -192,7 +191,5 @@ def _is_chown(old: StoredObject, attr: Attr) -> bool:
 
 
 def _may_lack_owner(row: StoredObject) -> bool:
-    """Returns whether an object seems to have no metadata: its mtime is that of its upload. Only the store knows."""
-    is_unread = row.etag == NO_ETAG or row.version == PROVISIONAL
-    # a listing has milliseconds, and the answer to HEAD has not
-    return is_unread or row.mtime_ns in (row.at_ns, row.at_ns // SECOND_NS * SECOND_NS)
+    """Returns whether an object seems to have no metadata. Only the store knows."""
+    return row.etag == NO_ETAG or row.version == PROVISIONAL or row.is_foreign
