@@ -639,6 +639,7 @@ class Recoverer:
         names = {place.series for file in changed if (place := self._book.locate(file.key))}
         for other in filter(None, map(self._book.series.get, names - {series.record.name})):
             other.foreign_plans.append(replace(plan, is_of_series=False))
+            other.recovered_s = max(other.recovered_s, trio.current_time())  # ends running rounds
             other.wake(has_changed=True)
 
     def _reversal_of(self, plan: Restoration) -> Reversal:

@@ -175,8 +175,9 @@ class StoreTargets:
     # rounds
 
     def _targets(self) -> list[WholeSave]:
-        found = (series.record.store.target for series in self._schedule.book.series.values())
-        return list(filter(None, found))
+        # After the recovery of another series, a target may be the very save that was undone.
+        current = (one for one in self._schedule.book.series.values() if not one.foreign_plans)
+        return list(filter(None, (series.record.store.target for series in current)))
 
     def target_object(self, key: str) -> StoredObject | None:
         """Returns the object that a target needs under a key: the previous publishing node may have created it."""

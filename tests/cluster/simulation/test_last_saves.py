@@ -4,7 +4,9 @@ import os
 import pickle
 
 import pytest
+import trio
 
+from fs.keeper.review import Reviewer
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.test_first_looks import look
@@ -91,6 +93,27 @@ def test_all_of_a_save_is_undone_whatever_its_names(layout, place):
         assert await node.read(names[0].format(4)) == data(names[0], 4)
 
     run(story, **(ALONE if place == "alone" else {}))
+
+
+def test_no_upload_overwrites_what_another_series_has_restored(monkeypatch):
+    judge = Reviewer.judge
+
+    async def judge_late(self, series, **options):
+        await trio.sleep(3 if series.foreign_plans else 0)
+        await judge(self, series, **options)
+
+    monkeypatch.setattr(Reviewer, "judge", judge_late)
+
+    async def story(cluster):
+        node, names = await cluster.add(), LAYOUTS["fixed, then numbered"]
+        before = await train(cluster, job := Process(node), names)
+        await write(job, names[:-1], 4)
+        await die_in(cluster, job, names[-1].format(4))
+        await cluster.sleep(10)
+        assert await tree_of(node) == before
+        assert cluster.store.read(names[0], 1 << 20)[0] == data(names[0], 3)
+
+    run(story, **ALONE)
 
 
 @pytest.mark.parametrize(
