@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.names import guess, is_log, recognise
+from fs.checkpoints.pointers import is_tracker
 from fs.checkpoints.records import SMALL_BYTES, SavedFile, may_hold_weights, replace
 from fs.keeper.journal import EntryId, Journal
 from fs.metadata.database import Index
@@ -146,9 +147,10 @@ class OpenEntries:
         is_unchanged = 0 < write.size == stamp.size and stamp.mtime_ns <= write.ended_ns
         if not (write.is_open and is_unchanged):
             return False
-        # A writer may also die just before it appends the rest.
+        # A writer may also die just before it appends the rest. It would not have written `latest` then.
         if is_by_death and not any(
-            other != entry and repeats_save(write.key, write.size, one.key, one.size)
+            (other != entry and repeats_save(write.key, write.size, one.key, one.size))
+            or (is_tracker(one.key) and not one.is_open and one.began_ns >= write.ended_ns)
             for other, one in self.journal.entries_of(write.writer[1])
             if one.kind is Kind.FILE
         ):

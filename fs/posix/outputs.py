@@ -70,8 +70,8 @@ def is_named_like_save(key: str) -> bool:
 
 
 def repeats_save(key: str, size: int, other_key: str, other_size: int) -> bool:
-    """Returns whether a file has reached the size of the same file in another save. Shards of one save do not count."""
-    if not 0 < other_size <= size <= other_size * 1.01 or role_of(key) != role_of(other_key):
+    """Returns whether a file has the size of the same file in another save. Shards of one save do not count."""
+    if not 0 < other_size == size or role_of(key) != role_of(other_key):
         return False
     own, other = recognise(key), recognise(other_key)
     return key == other_key or bool(own and other and own.name != other.name)

@@ -21,15 +21,15 @@ import trio
 
 from fs.cache.pins import COPY_BYTES
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.names import is_log
-from fs.checkpoints.records import may_hold_weights
+from fs.checkpoints.names import has_weights_suffix, is_log
 from fs.keeper.site import Site
 from fs.metadata.logs import SMALL_LOG_BYTES, upload_interval_ns
+from fs.metadata.object_table import StoredObject
 from fs.metadata.sidecars import database_of, sidecars_of
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction
-from fs.posix.outputs import is_part_of_save
+from fs.posix.outputs import FLUSH_S, is_part_of_save
 from fs.posix.snapshots import EXPIRY_S, PAUSE_S, Snapshot
 from fs.storage.base import StoreError
 from fs.threads import for_each
@@ -62,6 +62,8 @@ class OpenOutputs:
         self.schedule = schedule
         self.writer = writer
         self.fleeting: dict[str, int] = {}  # keys whose versions were lost -> how many snapshots
+        # by log: when it last went with a save, and the object that this replaced
+        self._went_early: dict[str, tuple[int, StoredObject | None]] = {}
         self.in_rounds: dict[str, set[str]] = {}  # by unit: the outputs of its running round
         self.cut_ns: dict[str, int] = {}  # by unit with outputs: the instant of its last cut
         self._site = site
@@ -137,6 +139,12 @@ class OpenOutputs:
             if changes[key].size <= SMALL_LOG_BYTES
             if not (is_log(key) and rule_for(key).persist.mode is PersistMode.INTERVAL)
         }
+        # A job may write batch_N.npy in each step, so each log goes early only once in its interval.
+        recent = self._went_early.items()
+        self._went_early = {key: went for key, went in recent if now_ns < went[0] + FLUSH_S * 1e9}
+        for key in sorted(going):
+            if self._went_early.setdefault(key, (now_ns, changes[key].old))[1] != changes[key].old:
+                going.remove(key)
         return early - going, going
 
     def may_go_alone(self, found: Difference) -> bool:
@@ -387,7 +395,7 @@ def _may_end_work(found: Difference) -> bool:
     if not found.has_new_contents or found.is_output or found.key.endswith("/"):
         return False
     is_marker = found.old is None and not found.size
-    is_saved = bool(found.checkpoint) or may_hold_weights(found.key, found.size)
+    is_saved = bool(found.checkpoint) or has_weights_suffix(found.key)
     return is_saved or is_marker or bool(found.new_names)
 
 

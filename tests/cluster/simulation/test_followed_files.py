@@ -295,3 +295,43 @@ def test_a_step_that_has_ended_after_its_copy_is_completed(monkeypatch):
         await reader.close()
 
     run(story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("path", ["run/train.log", "run/stdout", "run/step_5/eval.jsonl"])
+@pytest.mark.parametrize("event", ["loss", "rename", "two writers", "evict"])
+def test_a_follower_goes_on(path, event):
+    async def story(cluster):
+        first, second, node, _ = [await cluster.add() for _ in range(4)]
+        await first.makedirs(path.rpartition("/")[0])
+        name, fh = path, await first.open(path, os.O_APPEND)
+        first.append(fh, b"1\n")
+        await pause(node, 40)
+        reader = await Reader.open(node, path)
+        first.append(fh, b"2\n")
+        await pause(node, 40)
+        await reader.read_soon()
+        if event == "loss":
+            first.append(fh, b"lost\n")
+            first.power_off()
+            await pause(node, 40)
+        elif event == "two writers":
+            await append(second, name, b"other\n")
+            first.append(fh, b"3\n")
+            await pause(node, 20)
+            await first.close_file(fh)
+        else:
+            await first.close_file(fh)
+            if event == "rename":
+                await first.rename("run", "old")
+                name = path.replace("run", "old")
+            else:
+                await first.ask("wait")
+                for each in first, second, node:
+                    await each.ask("evict", "run", recursive=True)
+        await append(second, name, b"4\n")
+        await pause(node, 20 + SOON_S)
+        assert await reader.read_soon() == await second.read(name)
+        await reader.close()
+
+    run(story, has_store=True)

@@ -255,3 +255,63 @@ def test_stalled_shards_do_not_vouch_for_each_other(tmp_path):
         assert not await job.whole_saves()
 
     play(story, directory=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("path", "beside"),
+    [
+        ("run/exp_3/events.out.tfevents.1700000000.host.70.0", ""),
+        ("run/checkpoint-5/eval/events.out.tfevents.1700000000.host.70.0", ""),
+        ("run/mlruns/0/6f1c/metrics/recall_at_10", ""),
+        ("run/mlruns/0/6f1c/metrics/epoch", ""),
+        ("run/mlruns/0/6f1c/metrics/layer_3/grad_norm", ""),
+        (EVENTS, "run/samples/%d.png"),
+        (EVENTS, "run/rollouts/batch_%d.npy"),
+    ],
+)
+def test_a_reopened_log_is_paced(path, beside):
+    async def story(job):
+        for step in range(50):
+            await job.append(path, LINE)
+            if beside:
+                await job.process.write(beside % step, noise(100_000))
+            await job.sleep(1)
+            if step == 9:
+                before = job.uploads(path)
+        assert job.uploads(path) - before <= 4
+
+    play(story)
+
+
+@pytest.mark.parametrize("case", ["first save", "smaller save"])
+def test_a_whole_leaked_save_with_its_pointer_survives_a_crash(tmp_path, case):
+    async def story(job):
+        sizes = [100_000] if case == "first save" else [100_000, 100_000, 99_990]
+        for step, size in enumerate(sizes, 1):
+            await job.save_and_leak(path := f"run/global_step{step}/states.bin", noise(size))
+            await job.process.write("run/latest", b"global_step%d" % step)
+            await job.sleep(2)
+        await job.files.close_by_death()
+        await job.process.kill()
+        await job.sleep(60)
+        assert await job.node.stat(path), await job.node.read("run/latest")
+        assert job.stored("run/latest") == b"global_step%d" % step
+
+    play(story, 1, tmp_path)
+
+
+def test_a_growing_save_without_its_tail_is_not_safe(tmp_path):
+    """Each save is 0.5% larger. The writer dies after the open that would append the tail."""
+
+    async def story(job):
+        for step, size in (1, 1_000_000), (2, 1_005_000):
+            await job.save_and_leak(f"run/global_step{step}/states.bin", noise(size))
+            await job.sleep(50)
+        await job.process.write(path := "run/global_step3/states.bin", noise(1_010_000)[:1_007_616])
+        await job.files.open(object(), path, APPEND)
+        await job.files.close_by_death()
+        await job.process.kill()
+        await job.sleep(100)
+        assert "run/global_step3" not in await job.whole_saves()
+
+    play(story, 1, tmp_path)
