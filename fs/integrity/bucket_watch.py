@@ -4,7 +4,8 @@ Invariants:
 - A listing is only a hint. A name changes after a HEAD request for its object.
 - fs.integrity.object_check decides first about a known object. A name follows the bucket only if the mount then has
   nothing to upload again, and no version of its own to keep.
-- A safe checkpoint that has lost a part keeps its names. Without them, the rest would look complete.
+- A safe checkpoint that has lost a part keeps its names, and so does a lost shard of any other that ckptfs has saved.
+  Without them, the rest would look complete.
 - An idle mount lists 1 + IDLE_LISTINGS pages in each pass, whatever the size of the bucket.
 """
 
@@ -13,20 +14,23 @@ from __future__ import annotations
 import itertools
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
 import trio
 
+from fs.checkpoints.completeness import role_of
 from fs.checkpoints.pointers import is_index
 from fs.errors import CkptfsError, FsError
 from fs.integrity.listed_changes import Change, Listing, ListingComparison, in_safe_order
-from fs.integrity.object_check import ObjectCheck
+from fs.integrity.object_check import OBJECTS_AT_ONCE, ObjectCheck
 from fs.integrity.unfinished_copies import UnfinishedCopies
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ABSENT, ListedObject, StoreRefused
 from fs.storage.directory.tree import parent_of
+from fs.storage.nested_stores import prefixes_above
 from fs.storage.ownership import Ownership
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.upload.arrivals import Arrivals
@@ -106,9 +110,25 @@ class BucketWatch:
         """Returns when the names in a directory are recent, or cannot be made so. Where jobs save, it does not wait."""
         if prefix in self._running or not (self.is_small or self._age_s(prefix) < FRESH_S):
             self._start(prefix, partial(self._compare_directory, prefix))
-            is_home = any(prefix in one.record.homes for one in self._book.series.values())
-            if not is_home and (done := self._running.get(prefix)) is not None:
+            if not self._is_saved_in(prefix) and (done := self._running.get(prefix)) is not None:
                 await done.wait()
+
+    def _is_saved_in(self, prefix: str) -> bool:
+        """Returns whether a directory was just made, has the newest checkpoints, or those of a running job."""
+        row = self._transfer.objects.get(prefix)
+        is_new = row is None or (not row.is_foreign and time.time_ns() - row.at_ns < FRESH_S * 1e9)
+        if (prefix and is_new) or prefix in self._newest_homes():
+            return True
+        series = (one for one in self._book.series.values() if prefix in one.record.homes)
+        files = (
+            file for one in series for save in one.history.saves[-1:] for file in save.data()[:1]
+        )
+        return any(not writer.ended_ns for writer in self._book.writers.authors(files))
+
+    def _newest_homes(self) -> list[str]:
+        series = sorted(self._book.series.values(), key=lambda one: -one.changed_ns)
+        homes = dict.fromkeys(home for one in series for home in one.record.homes[:1])
+        return list(itertools.islice(homes, RECENT - 1))
 
     def is_busy(self, prefix: str) -> bool:
         """Returns whether a listing of a directory has found changes that the mount does not show yet."""
@@ -129,9 +149,8 @@ class BucketWatch:
         looked = [one for one, at_s in reversed(self._looked_s.items()) if now_s - at_s < RECENT_S]
         new = [one for one in looked if now_s - self._looked_s[one] < INTERVAL_S]
         chosen += [one for one in new if self._age_s(one) > FRESH_S / 2][:BUSY_LISTINGS]
-        series = sorted(self._book.series.values(), key=lambda one: -one.changed_ns)
-        homes = dict.fromkeys(home for one in series for home in one.record.homes[:1])
-        watched = dict.fromkeys(["", *itertools.islice(homes, RECENT - 1), *looked[:RECENT]])
+        awaited = self.copies.awaited()[:1]
+        watched = dict.fromkeys(["", *self._newest_homes(), *looked[:RECENT], *awaited])
         due = [one for one in watched if one not in chosen and self._age_s(one) > FRESH_S / 2]
         return chosen + sorted(due, key=self._age_s, reverse=True)[:IDLE_LISTINGS]
 
@@ -204,7 +223,7 @@ class BucketWatch:
         changes = [
             change
             async for change in in_slices(await self._comparison.changes(listing))
-            if self._failed.get(change.id, (now_s,))[0] <= now_s and not self._shows_damage(change)
+            if self._failed.get(change.id, (now_s,))[0] <= now_s and not self._keeps_name(change)
         ]
         self._require_term()
         # Before their names appear, so that no command and no keeper takes the first files for a whole save.
@@ -214,10 +233,13 @@ class BucketWatch:
         files = (change.row for change in changes if not change.key.endswith("/"))
         await self._check.check(list(filter(None, files)))
 
+        deleted = (change.key for change in changes if change.listed is None)
+        emptied = {above for key in deleted for above in prefixes_above(key.removesuffix("/"))}
+
         async def attempt(change: Change) -> None:
-            is_in_use = change.listed is None and change.key.endswith("/")
-            is_in_use = is_in_use and self._transfer.objects.has_entries(change.key)
-            if is_in_use or self._shows_damage(change):
+            # While a directory is being deleted, its own object must not return.
+            is_emptied = change.key.endswith("/") and change.key in emptied
+            if self._keeps_name(change) or (is_emptied and self._has_entries(change.key)):
                 return
             async with self._changing:
                 self._require_term()
@@ -232,6 +254,9 @@ class BucketWatch:
         if not any(change.has_new_contents and change.id in self._failed for change in changes):
             await self.copies.settle(listing)
         return bool(followed)
+
+    def _has_entries(self, key: str) -> bool:
+        return key.endswith("/") and self._transfer.objects.has_entries(key)
 
     def _require_term(self) -> None:
         if not self._may_change():
@@ -250,8 +275,11 @@ class BucketWatch:
         try:
             if row is None:
                 return listed is not None and await self._arrivals.add(key, listed.size)
+            if self._has_entries(key):
+                # A rule has expired only the object of the directory, which has its owner and mode.
+                await self._check.check([] if row.is_foreign else [row])
             # Otherwise the check has queued an upload, or has found the same contents.
-            if objects.get(key) == row and (key.endswith("/") or self._check.lacks(row)):
+            elif objects.get(key) == row and (key.endswith("/") or self._check.lacks(row)):
                 is_followed = await self._arrivals.follow(key, row, is_needed=True)
                 if is_followed and not (row.is_foreign or key.endswith("/")):
                     verb = "deleted" if listed is None else "replaced"
@@ -260,8 +288,8 @@ class BucketWatch:
             log.warning("the mount cannot show a change in the store: %s", error)
         return objects.get(key) != row
 
-    def _shows_damage(self, change: Change) -> bool:
-        """Returns whether an object is missing from a safe checkpoint of which the bucket still has weights."""
+    def _keeps_name(self, change: Change) -> bool:
+        """Returns whether a lost file stays, because only its name shows that a checkpoint of ckptfs lacks it."""
         row = change.row
         if row is None or change.listed is not None or row.is_foreign or not self._check.lacks(row):
             return False
@@ -273,7 +301,12 @@ class BucketWatch:
                 weights = (file for file in save.files if file.is_data)
                 objects = itertools.chain.from_iterable(map(self._targets.objects_of, weights))
                 return not all(map(self._check.lacks, objects))
-        return False
+        # rank_1.pt beside rank_0.pt is lost, but optimizer.pt of an old checkpoint was pruned
+        group, role = self._book.group_of(row.key), role_of(row.key)
+        if group is None or group.entry == row.key:
+            return False
+        others = itertools.islice(self._transfer.objects.below(group.entry + "/"), OBJECTS_AT_ONCE)
+        return any(role_of(one.key) == role and not self._check.lacks(one) for one in others)
 
     def _note_failure(self, change: Change) -> None:
         """Doubles the pause before the next attempt, so that an object which cannot be shown costs few requests."""

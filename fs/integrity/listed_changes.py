@@ -108,6 +108,8 @@ class ListingComparison:
             is_listed = (
                 following.startswith(row.key) if row.key[-1] == "/" else following == row.key
             )
+            if is_listed and row.etag and not row.is_foreign:
+                is_listed = following == row.key  # but only its own has its owner and mode
             is_entry = listing.is_deep or not row.key.endswith("/")
             if is_entry and not is_listed and self._was_there(row, listing):
                 changes.append(Change(row.key, row, None))

@@ -26,6 +26,8 @@ import trio
 import trio.lowlevel
 
 from fs.checkpoints.names import has_weights_suffix, recognise
+from fs.checkpoints.pointers import is_tracker
+from fs.checkpoints.records import may_hold_weights
 from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import (
@@ -220,7 +222,7 @@ class ObjectCheck:
                 with self._transfer.index.transaction():
                     self._objects.mark_replaced(found)
             checked.missing.add(found.key)
-            if self._is_theirs(found):
+            if self._is_theirs(found) or await self._is_remainder(found):
                 self._lost[found.key] = found  # until its name goes
             else:
                 self._is_due |= not (self._is_bucket and self.lacks(found))
@@ -239,6 +241,8 @@ class ObjectCheck:
             return self._is_theirs(found) and not is_of_save
         if not isinstance(answer, ObjectInfo) or not self._is_named_file(found):
             return False
+        if is_tracker(found.key) and found.names:
+            return True  # a conflict would keep the next saves from moving `latest`
         if self._transfer.remote is not None:
             return found.version < MAX_VERSION  # the versions that a cluster saves are larger
         source = self._transfer.arena.sources.of(found.ino, found.version)
@@ -247,6 +251,29 @@ class ObjectCheck:
     def _is_theirs(self, found: StoredObject) -> bool:
         """Returns whether a file shows an object that another program has put into a bucket."""
         return self._is_bucket and found.is_foreign and self._is_named_file(found)
+
+    async def _is_remainder(self, found: StoredObject) -> bool:
+        """Returns whether a file is a small one of a checkpoint whose weights neither a bucket nor a node has.
+
+        If trainer_state.json returned alone, the job would try to resume from it.
+        """
+        group = recognise(found.key) if self._is_bucket and self._is_named_file(found) else None
+        if group is None or may_hold_weights(found.key, found.size):
+            return False
+        rows = itertools.islice(self._objects.below(group.entry + "/"), OBJECTS_AT_ONCE)
+        weights = [row for row in rows if may_hold_weights(row.key, row.size)]
+        await self._activity.look_up([row.ino for row in weights])
+        if not (weights and self._records.is_publisher() and all(map(self._is_evicted, weights))):
+            return False
+        asked = [row for row in weights if not self.lacks(row)][:MAX_HEAD_REQUESTS]
+        answers = await run_in_thread(find_changed, self._store, asked, abandon_on_cancel=True)
+        return all(isinstance(answers.get(row.key), ObjectMissing) for row in asked)
+
+    def _is_evicted(self, found: StoredObject) -> bool:
+        """Returns whether no live node has a regular file."""
+        attr, remote = self._transfer.index.attr(found.ino), self._transfer.remote
+        is_evicted = attr is not None and stat.S_ISREG(attr.mode) and not attr.cached
+        return is_evicted and (remote is None or not remote.has(found.ino))
 
     def _is_named_file(self, found: StoredObject) -> bool:
         attr = self._transfer.paths.find(found.key)
@@ -260,13 +287,7 @@ class ObjectCheck:
 
     async def _restore(self, found: StoredObject) -> None:
         url = self._store.url(found.key)
-        attr, remote = self._transfer.index.attr(found.ino), self._transfer.remote
-        is_evicted = attr is not None and stat.S_ISREG(attr.mode) and not attr.cached
-        if (
-            is_evicted
-            and (remote is None or not remote.has(found.ino))
-            and not await self._has_other_object(found)
-        ):
+        if self._is_evicted(found) and not await self._has_other_object(found):
             if found.key not in self._lost:
                 log.error("%s is missing from the store, and no node has a copy", url)
             self._lost[found.key] = found

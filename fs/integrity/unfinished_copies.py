@@ -4,7 +4,10 @@ Each object appears as a whole, so the first files of a checkpoint can look comp
 - The bucket has an unfinished multipart upload into the checkpoint.
 - The mount has seen a file of it arrive, and no listing has yet shown that nothing followed for QUIET_S.
 
-Invariant: a checkpoint that ckptfs has saved is never affected, whatever other programs add to it.
+Nor does a checkpoint count of which the mount shows some files of the copy, and keeps its own versions of others.
+
+Invariant: a checkpoint that ckptfs has saved is not affected by what other programs add to it, only by new weights
+under its names.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import contextlib
 import itertools
 import posixpath
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -21,8 +24,10 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.names import has_weights_suffix
+from fs.checkpoints.records import may_hold_weights
 from fs.integrity.listed_changes import Change, Listing
 from fs.integrity.object_check import OBJECTS_AT_ONCE
+from fs.metadata.object_table import StoredObject
 from fs.storage.base import ListedObject, StoreRefused
 from fs.threads import in_slices, run_in_thread
 from fs.upload.arrivals import Arrivals
@@ -47,6 +52,7 @@ class Copy:
 
     *quiet_ns*: from when on a listing can show that no file has followed; 0: it has.
     *awaited*: the key of an unfinished upload, or "". It began at *awaited_ns*.
+    *replaced*: weights of ckptfs that the copy has overwritten, and that the mount has not followed.
     """
 
     files: dict[str, str] = field(default_factory=dict)
@@ -54,14 +60,24 @@ class Copy:
     quiet_ns: int = 0
     awaited: str = ""
     awaited_ns: int = 0
+    replaced: set[str] = field(default_factory=set)
+
+    @property
+    def shown(self) -> list[str]:
+        """Its files, as far as the mount shows them or is about to."""
+        return [key for key in self.files if key not in self.replaced]
 
     def reason(self) -> str:
+        if self.replaced:
+            name = posixpath.basename(min(self.replaced))
+            return f"another program has replaced its files, and the mount keeps its own {name}"
         if self.awaited:
             return f"another program has not finished uploading {posixpath.basename(self.awaited)}"
         return "another program has just added files to it, and more may follow"
 
     def warning(self) -> str:
         remedy = "wait for that upload, or repeat it" if self.awaited else "ask again in a minute"
+        remedy = "rename that file, or delete it" if self.replaced else remedy
         return f"a checkpoint does not count yet: {self.reason()}; {remedy}"
 
 
@@ -100,23 +116,35 @@ class UnfinishedCopies:
                 if listed.key in changed or (copy and listed.modified_ns > copy.newest_ns):
                     arriving.setdefault(place, []).append(listed)
         async for place, files in in_slices(arriving.items()):
-            if place in self._copies or not self._is_saved(place, files):
-                copy = self._add(place, files)
+            own = {row.key for row in self._weights_in(place) if not row.is_foreign}
+            replaced = own.intersection(one.key for one in files)
+            if place in self._copies or replaced or not self._is_saved(place):
+                # earlier files of the same copy may have arrived long ago
+                earlier = self._weights_in(place) if replaced else ()
+                theirs = [
+                    ListedObject(row.key, row.size, row.etag, 0)
+                    for row in earlier
+                    if row.is_foreign
+                ]
+                copy = self._add(place, theirs + files)
+                copy.replaced |= replaced
                 copy.quiet_ns = min(copy.newest_ns, listing.began_ns) + QUIET_NS
                 if any(one.key == copy.awaited for one in files):
                     copy.awaited = ""
         self._publish()
 
-    def _is_saved(self, place: Place, arriving: list[ListedObject]) -> bool:
-        """Returns whether the mount has weights of ckptfs in a place, beside which other files arrive."""
-        keys = {one.key for one in arriving}
+    def _weights_in(self, place: Place) -> list[StoredObject]:
         rows = self._objects.below(place.prefix) if place.prefix else self._objects.first_files("")
-        is_pending = bool(self._differences.savers(place.name))
-        return is_pending or any(
-            not (row.is_foreign or row.key in keys or row.key in self._arrivals.added)
-            and self._place_of(row.key) == place
+        return [
+            row
             for row in itertools.islice(rows, OBJECTS_AT_ONCE)
-        )
+            if may_hold_weights(row.key, row.size) and self._place_of(row.key) == place
+        ]
+
+    def _is_saved(self, place: Place) -> bool:
+        """Returns whether a place has weights that were saved through ckptfs."""
+        is_pending = bool(self._differences.savers(place.name))
+        return is_pending or not all(row.is_foreign for row in self._weights_in(place))
 
     def _add(self, place: Place, files: list[ListedObject]) -> Copy:
         copy = self._copies.setdefault(place, Copy())
@@ -135,6 +163,10 @@ class UnfinishedCopies:
         due = (place for place, copy in self._copies.items() if 0 < copy.quiet_ns < now_ns)
         return list(dict.fromkeys(place.prefix for place in due))
 
+    def awaited(self) -> list[str]:
+        """Returns the directories of the copies that wait for an upload, the latest first."""
+        return [place.prefix for place, copy in reversed(self._copies.items()) if copy.awaited]
+
     async def settle(self, listing: Listing) -> None:
         """Ends the copies in which a listing has shown no recent file, unless an upload is unfinished."""
         quiet = [
@@ -149,10 +181,11 @@ class UnfinishedCopies:
                     copy.quiet_ns = 0
             self._publish()
 
-    def accept(self, path: str) -> None:
-        """Notes that a user has declared the copies at or below a path to be finished."""
-        for _, copy in self.at_or_below(path):
-            copy.quiet_ns, copy.awaited = 0, ""
+    def accept(self, keys: Set[str]) -> None:
+        """Notes that a user has declared the copies with these files to be finished."""
+        for copy in self._copies.values():
+            if not keys.isdisjoint(copy.files):
+                copy.quiet_ns, copy.awaited = 0, ""
         self._publish()
 
     # unfinished uploads
@@ -194,12 +227,16 @@ class UnfinishedCopies:
     def _has_arrived(self, key: str, started_ns: int) -> bool:
         """Returns whether an upload is the mount's own, or another one has written its key since it began."""
         row = self._objects.get(key)
-        is_newer = row is not None and row.at_ns >= started_ns - started_ns % 10**9
+        # a copy within the bucket is recorded with the time of its original
+        is_newer = row is not None and (
+            row.at_ns >= started_ns - started_ns % 10**9
+            or any(copy.files.get(key) == row.etag for copy in self._copies.values())
+        )
         return is_newer or self._differences.is_changing(key)
 
     async def _examine(self, place: Place, awaited: str, started_ns: int) -> None:
         """Notes a copy that has begun before this node could see it, unless ckptfs has saved that checkpoint."""
-        if self._is_saved(place, []):
+        if self._is_saved(place):
             return
         is_own_directory = place.prefix == place.name + "/"
         ask = partial(self._store.list, place.prefix, deep=is_own_directory)
@@ -219,18 +256,30 @@ class UnfinishedCopies:
         """Returns the unfinished copies that have files at or below a path."""
         self._publish()
         copies = self._copies.items()
-        return [one for one in copies if any(_is_below(key, path) for key in one[1].files)]
+        return [one for one in copies if any(_is_below(key, path) for key in one[1].shown)]
 
     def _publish(self) -> None:
         """Forgets the copies that have ended, and the files that the job has replaced or deleted."""
         for place, copy in list(self._copies.items()):
             if copy.awaited and self._has_arrived(copy.awaited, copy.awaited_ns):
                 copy.awaited, copy.quiet_ns = "", copy.quiet_ns or time.time_ns()
+            copy.replaced = {key for key in copy.replaced if self._keeps_own(key)}
             if not copy.quiet_ns:
+                count = len(copy.files)
                 copy.files = {key: etag for key, etag in copy.files.items() if self._has(key, etag)}
-            if not (copy.files and (copy.quiet_ns or copy.awaited)):
+                if len(copy.files) < count and self._is_saved(place):
+                    copy.awaited = ""  # the job has saved this step itself
+            if not (copy.files and (copy.quiet_ns or copy.awaited or copy.replaced)):
                 del self._copies[place]
-        self._book.half_copied = {key for copy in self._copies.values() for key in copy.files}
+        self._book.half_copied = {key for copy in self._copies.values() for key in copy.shown}
+
+    def _keeps_own(self, key: str) -> bool:
+        """Returns whether the mount still shows the version that another program has replaced."""
+        row, change = self._objects.get(key), self._differences.at(key)
+        if row is not None or change is None or change.new is None:
+            return row is not None and not row.is_foreign and change is None
+        attr = change.new.attr
+        return self._objects.replaced_version(key) == (attr.ino, attr.version)
 
     def _has(self, key: str, etag: str) -> bool:
         if self._differences.is_changing(key):

@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import stat
 import time
 from collections.abc import Sequence
@@ -31,7 +32,7 @@ from fs.metadata.bucket_entries import (
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
-from fs.storage.base import ListedObject, ObjectInfo, ObjectStore
+from fs.storage.base import ListedObject, ObjectInfo, ObjectStore, as_directory
 from fs.storage.object_metadata import parse_metadata
 from fs.types import PROVISIONAL, ROOT_INO, Attr
 
@@ -59,6 +60,7 @@ class BucketState:
         self._objects = objects
         self._paths = paths
         self._store = store
+        self._began_ns = time.time_ns() if as_directory(store) is None else math.inf
         index.index_names()
 
     def _has(self, query: str, *values: object) -> bool:
@@ -231,7 +233,9 @@ class BucketState:
             if target is not None:
                 index.set_target(ino, target)
             found = StoredObject.of_version(info.key, attr)
-            self._objects.put(found._replace(etag=info.etag, at_ns=info.modified_ns))
+            is_added = stat.S_ISREG(attr.mode) and info.modified_ns > self._began_ns
+            at_ns = attr.mtime_ns if is_added else info.modified_ns  # see StoredObject.is_foreign
+            self._objects.put(found._replace(etag=info.etag, at_ns=at_ns))
             if digests is not None and stat.S_ISREG(attr.mode):
                 self._objects.set_digests(ino, attr.version, digests)
 

@@ -67,7 +67,11 @@ class StoredObject(NamedTuple):
 
     @property
     def is_foreign(self) -> bool:
-        """Whether another program has written this object of a bucket. Its file then has the object's own time."""
+        """Whether another program has put this object into a bucket. Its record then has the time of its file.
+
+        An object without metadata gives its file that time. A copy with the metadata of ckptfs is recorded with the
+        file's time if it appears while the mount runs.
+        """
         return self.mtime_ns in (self.at_ns, self.at_ns - self.at_ns % 10**9)  # HEAD has seconds
 
     @property

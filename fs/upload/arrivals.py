@@ -215,6 +215,9 @@ class Arrivals:
             store = self._transfer.store
             parent = stored_parent(store, self._objects, self._root(), key)
             new = await run_in_thread(read_arrival, store, key, parent, abandon_on_cancel=True)
+            if new and stat.S_ISREG(new.attr.mode) and as_directory(store) is None:
+                # see StoredObject.is_foreign
+                new = new._replace(info=new.info._replace(modified_ns=new.attr.mtime_ns))
             if new is not None and is_tracker(key) and may_point(key, new.attr.size):
                 with contextlib.suppress(CkptfsError):
                     await self._add_named(key, new)

@@ -6,7 +6,7 @@ has one. Only buckets need this module.
 Invariants:
 - Before the object of a directory gets new attributes, each subdirectory that would follow it wrongly gets an object
   with the attributes that it has had so far. So a mkdir, chown or chmod gives away no more than the files directly in
-  that directory, which its owner can replace anyway.
+  that directory, which its owner can replace anyway. Those that more users could then read are copied in place.
 - A file that is given the owner of its directory stays without a recorded owner. So `chown -R` writes only the empty
   objects of directories.
 - A directory without an object gets one before an entry leaves it, so that it still exists when it is empty.
@@ -29,7 +29,7 @@ from fs.metadata.bucket_entries import (
 )
 from fs.metadata.object_table import StoredObject
 from fs.policy.series import UploadAction, UploadDecision
-from fs.storage.base import ABSENT, KeyTaken, as_directory
+from fs.storage.base import ABSENT, KeyTaken, ObjectChanged, ObjectMissing, as_directory
 from fs.storage.directory.tree import parent_of
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import foreign_metadata, metadata_of
@@ -113,6 +113,20 @@ class Inheritance:
         heirs = await self._find_heirs(key, attr, deep=is_new)
         at_once = int(self._transfer.caller.limiter.total_tokens)
         await for_each(heirs, partial(self._protect, key), at_once)
+        if old is not None and _widens(Version.of_object(old).attr, attr):
+            rows = in_slices(list(self._objects.first_files(key)))
+            files = [row async for row in rows if parent_of(row.key) == key and row.is_foreign]
+            await for_each(files, partial(self._keep_private, attr), at_once)
+
+    async def _keep_private(self, directory: Attr, row: StoredObject) -> None:
+        """Records the mode and group of a file, if more users could read it with those that it would inherit."""
+        now = self._transfer.paths.find(row.key)
+        if now is None or now.is_provisional or not row.has_contents_of(now):
+            return
+        if _widens(now, directory):
+            with contextlib.suppress(_Recorded, ObjectChanged, ObjectMissing):
+                check = partial(self._require_unchanged, row)
+                await self._writer.copy(row.key, Version(now), row, check)
 
     async def _find_heirs(self, key: str, attr: Attr, *, deep: bool) -> list[str]:
         """Returns the uppermost directories below *key* that may inherit from it, although they must not change."""
@@ -168,19 +182,41 @@ class Inheritance:
         """Call it before the object *key* is deleted."""
         prefix = parent_of(key)
         row, attr = self._objects.get(prefix), self._transfer.paths.find(prefix)
-        if row and attr and row.etag == NO_ETAG and row.has_contents_of(attr):
-            with contextlib.suppress(KeyRefused):  # that must not keep the deleted object
+        if not (row and attr and row.etag == NO_ETAG and row.has_contents_of(attr)):
+            return
+        transfer, check = self._transfer, partial(self._require_unchanged, row)
+
+        def put() -> str:
+            # It names no owner, so the directory goes on inheriting.
+            with contextlib.suppress(KeyTaken):
+                return transfer.store.put(prefix, b"", {}, ABSENT)
+            return transfer.store.head(prefix).etag
+
+        with contextlib.suppress(KeyRefused, _Recorded):  # that must not keep the deleted object
+            if not self._is_bucket:
                 await self._record(row)
+            elif transfer.may_commit():
+                etag = await transfer.caller.attempt(prefix, "uploading", put)
+                await self._writer.record_unchanged(row._replace(etag=etag), check)
 
     async def _record(self, row: StoredObject) -> None:
         """Writes the object of a directory with the attributes in its row."""
-
-        def check() -> None:
-            if self._objects.get(row.key) != row:
-                raise _Recorded
-
+        check = partial(self._require_unchanged, row)
         with contextlib.suppress(_Recorded):
             await self._writer.put(row.key, Version.of_object(row), b"", check)
+
+    def _require_unchanged(self, row: StoredObject) -> None:
+        if self._objects.get(row.key) != row:
+            raise _Recorded
+
+
+def _widens(before: Attr, directory: Attr) -> bool:
+    """Returns whether a directory lets a group or others read who could not *before*."""
+    is_same_group = before.gid == directory.gid and before.mode & stat.S_IRGRP
+    has_more = directory.mode & stat.S_IROTH or (
+        directory.mode & stat.S_IRGRP and not is_same_group
+    )
+    return bool(has_more) and not before.mode & stat.S_IROTH
 
 
 def _is_chown(old: StoredObject, attr: Attr) -> bool:

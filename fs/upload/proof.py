@@ -4,7 +4,8 @@ Invariants:
 - An object is deleted only if it has the recorded ETag, or the recorded contents under another ETag.
 - A file that was saved here also replaces any other object that ckptfs wrote, because this mount owns the prefix. It
   replaces an unknown object of another program only if its name was created without asking the store.
-- A new symlink replaces any symlink. Otherwise `latest` would keep naming a checkpoint that the job deletes.
+- A new symlink replaces any symlink, and in a bucket a new tracker any tracker.
+  Otherwise `latest` would keep naming a checkpoint that the job deletes.
 - In a directory that the mount covers, new contents replace any file, as without ckptfs. A file that is not ours to
   replace is kept beside them.
 - But a database that another program has changed keeps its name (fs.upload.lost_updates).
@@ -23,6 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from fs.checkpoints.pointers import MAX_POINTER_BYTES, is_tracker
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
 from fs.storage.base import (
     ABSENT,
@@ -105,6 +107,7 @@ class GuardedChange:
         self._expect: str | None = ABSENT if old is None else old.etag
         self._deletes = wanted is None
         self._is_link = wanted is not None and stat.S_ISLNK(wanted.mode)
+        self._is_tracker = wanted is not None and bool(wanted.names) and is_tracker(key)
         self._known = [KnownObject.of(objects, each) for each in (old, wanted) if each is not None]
         self._is_new = self._is_unchecked = self._is_saved = self._is_in_place = False
         if wanted is not None:
@@ -124,6 +127,9 @@ class GuardedChange:
         if self._is_new and self._is_link and is_symlink(info.meta):
             return True
         return any(known.matches(info) for known in self._known)
+
+    def _is_older_tracker(self, info: ObjectInfo) -> bool:
+        return self._is_new and self._is_tracker and 0 < info.size <= MAX_POINTER_BYTES
 
     def _is_of_other_job(self, store: ObjectStore, info: ObjectInfo) -> bool:
         is_saved = self._is_saved or (self._is_new and self._is_link)
@@ -221,7 +227,7 @@ class GuardedChange:
             elif self._is_of_other_job(store, info):
                 self._keep_other(store, info)
                 self._expect = info.etag
-            elif self._is_ours(info):
+            elif self._is_ours(info) or (directory is None and self._is_older_tracker(info)):
                 self._expect = info.etag or None  # some services have no ETags for directories
             elif self._deletes:
                 self._report(NOT_DELETED)

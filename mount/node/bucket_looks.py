@@ -5,7 +5,8 @@ anew. So the first program that lists such a directory, or misses a name in it, 
 
 Invariants:
 - A node waits at most WAIT_S in every STALE_S for a bucket that does not answer.
-- No save waits: a call does not if it creates a name, lies in a checkpoint, or in a directory that has just changed.
+- No save waits. A call does not if it creates a name, or lies in a checkpoint or in a directory that this node keeps
+  using. The publisher answers at once for new directories, and for those in which jobs save.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import time
 
 import trio
 
-from fs.integrity.bucket_watch import FRESH_S
+from fs.integrity.bucket_watch import FRESH_S, RECENT_S
 from fs.keeper.book import SeriesBook
 from fs.storage.object_metadata import key_bytes
 from fs.types import Attr
@@ -101,8 +102,9 @@ class BucketLooks:
         if self._waited_s >= WAIT_S or now_s - self._asked_s.get(prefix, -math.inf) < INTERVAL_S:
             return None
         attr = self._core.index.attr(directory)
-        is_in_use = attr is None or abs(time.time_ns() - attr.mtime_ns) < STALE_S * 1e9
-        if is_in_use or (prefix and self._book.group_of(prefix)):
+        has_changed = attr is None or abs(time.time_ns() - attr.mtime_ns) < STALE_S * 1e9
+        is_watched = now_s - self._asked_s.get(prefix, -math.inf) < RECENT_S
+        if (has_changed and is_watched) or (prefix and self._book.group_of(prefix)):
             return None
         return None if self._arrivals.is_unlisted(prefix) else prefix  # its lookups ask the bucket
 

@@ -96,6 +96,11 @@ def make_names(count, now_ns):
         yield make(above[2].ino, above[3].key, f"{number:x}x.jpg", stat.S_IFREG | 0o644)
 
 
+def upload(cluster, stored):
+    """Puts the object of a record into the bucket, because the mount follows that. Returns the record."""
+    return stored._replace(etag=cluster.store.put(stored.key, b"", {}))
+
+
 def fill_etcd(cluster, count):
     """Adds uploaded files to etcd. Watches do not report them."""
     model, keys = cluster.etcd.model, {}
@@ -105,7 +110,7 @@ def fill_etcd(cluster, count):
         )
         keys[records.name_key((parent, name))] = records.encode(record)
         keys[records.where_key(attr.ino)] = records.encode([(parent, name)])
-        keys.update([encode_object(stored, attr.ino, None)])
+        keys.update([encode_object(upload(cluster, stored), attr.ino, None)])
     model.keys.update({key: (value, model.revision, model.revision) for key, value in keys.items()})
 
 
@@ -116,7 +121,7 @@ def fill_index(cluster, node, count):
         for parent, name, attr, stored in make_names(count, cluster.clock.time_ns() - AGE_NS):
             index.insert_inode(attr, parent, None)
             index.insert_dentry(parent, name, attr.ino)
-            node.parts.core.objects.put(stored)
+            node.parts.core.objects.put(upload(cluster, stored))
 
 
 async def use(cluster, steps, kind, writer, publisher):

@@ -43,7 +43,7 @@ async def do_status(node: Node, request: StatusRequest, job: Job) -> StatusAnswe
 async def do_confirm(node: Node, request: ConfirmRequest, job: Job) -> ConfirmAnswer:
     if not caller.get().is_manager:
         await walk(node.vfs, request.path)
-    return await node.copies.confirm_checkpoints(request.path)
+    return job.pass_on(await node.copies.confirm_checkpoints(request.path))
 
 
 async def do_top(node: Node, request: TopRequest, job: Job) -> StatusAnswer:

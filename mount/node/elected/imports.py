@@ -90,7 +90,7 @@ async def report_copies(node: Node, key: str) -> list[DamageReport]:
     watch, reports = node.store_watch, []
     for place, copy in watch.copies.at_or_below(key) if isinstance(watch, BucketWatch) else ():
         warning = f"{place.name or './'}: {copy.warning()}"
-        report = DamageReport(place.prefix, list(copy.files), copy.reason(), warning)
+        report = DamageReport(place.prefix, copy.shown, copy.reason(), warning)
         # a single mount reads the permissions of a directory when it is first used
         with trio.move_on_after(CONFIRM_S), contextlib.suppress(CommandError, FsError):
             if not caller.get().is_manager:

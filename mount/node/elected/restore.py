@@ -85,7 +85,7 @@ async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
     counted = {one: arrivals.added.pop(one, 0) for one in shown}
     sizes += (counted[one] for one in counted.keys() - {*keys})
     if isinstance(node.store_watch, BucketWatch):
-        node.store_watch.copies.accept(key)
+        node.store_watch.copies.accept({*keys, *shown})
     return RestoreAnswer(len(sizes), sum(sizes))
 
 
