@@ -211,12 +211,12 @@ class Inheritance:
 
 
 def _widens(before: Attr, directory: Attr) -> bool:
-    """Returns whether a directory lets a group or others read who could not *before*."""
+    """Returns whether a directory lets users read who could not *before*."""
     is_same_group = before.gid == directory.gid and before.mode & stat.S_IRGRP
     has_more = directory.mode & stat.S_IROTH or (
         directory.mode & stat.S_IRGRP and not is_same_group
     )
-    return bool(has_more) and not before.mode & stat.S_IROTH
+    return bool(has_more or before.uid != directory.uid) and not before.mode & stat.S_IROTH
 
 
 def _is_chown(old: StoredObject, attr: Attr) -> bool:

@@ -12,13 +12,13 @@ from fs.storage.base import HIDDEN, MANIFESTS, StoreRefused
 from fs.types import ROOT_INO
 from mount.node.store_looks import WAIT_S
 from tests.cluster.simulation.test_deleted_objects import (
-    MOUNTS,
     keys_in,
     lines_of,
     newest,
     row_of,
     save,
 )
+from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.commands import status_of
 from tests.support.virtual.network import STORE
@@ -27,6 +27,11 @@ from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
 
+MOUNTS = pytest.mark.parametrize(
+    "nodes",
+    [pytest.param(1, id="one mount"), pytest.param(3, id="cluster", marks=pytest.mark.long)],
+)
+ALSO_IN_A_CLUSTER = pytest.mark.parametrize("nodes", [1, 3], ids=["one mount", "cluster"])
 MINUTE_S = 60
 WEIGHTS = bytes(70_000)
 PAGE_KEYS = 10
@@ -87,10 +92,10 @@ def requests_of_root(monkeypatch):
 THEIRS = ["STOP", "run/STOP", "run/step_1/eval.json", "base/model.safetensors", "base/config.json"]
 THEIRS += ["new/deep/step_7/a.pt", "new/deep/step_7/b.pt", "new/deep/latest", "x y/ü+%.dat"]
 OURS = ["notes.txt", "run/last.pt", "run/step_1/a.pt", "base/mine.txt"]
-SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))]
+SEEDS = mostly_long(range(40), 0)
 
 
-@MOUNTS
+@ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("seed", SEEDS)
 def test_mount_and_bucket_agree_after_a_minute(seed, nodes):
     rng = random.Random(seed)
@@ -145,7 +150,7 @@ def test_a_deleted_run_goes_with_its_directories(nodes):
     play(story, nodes, keys)
 
 
-@MOUNTS
+@ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("is_evicted", [False, True], ids=["in RAM", "evicted"])
 def test_saved_files_are_kept_while_a_node_has_them(nodes, is_evicted):
     async def story(cluster, members):
@@ -167,7 +172,7 @@ def test_saved_files_are_kept_while_a_node_has_them(nodes, is_evicted):
     play(story, nodes)
 
 
-@MOUNTS
+@ALSO_IN_A_CLUSTER
 def test_a_file_of_an_earlier_mount_follows_its_object(nodes):
     async def story(cluster, members):
         first = await cluster.add("first", cluster="")
@@ -224,7 +229,7 @@ def test_no_file_that_the_job_has_deleted_returns(nodes):
     play(story, nodes, ["run/theirs"])
 
 
-@MOUNTS
+@ALSO_IN_A_CLUSTER
 def test_a_file_that_is_being_overwritten_keeps_its_name(nodes):
     async def story(cluster, members):
         handle = await members[-1].open("last.pt")
@@ -375,7 +380,7 @@ def test_a_large_bucket_is_followed_where_it_is_used(nodes):
     play(story, nodes, [*LARGE, "zone/watched/old"])
 
 
-@MOUNTS
+@ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("path", ["users/me/", "users/me/run"], ids=["listing", "lookup"])
 def test_the_first_look_into_a_large_bucket_finds_a_run(nodes, path):
     async def story(cluster, members):

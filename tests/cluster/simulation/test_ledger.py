@@ -8,6 +8,6 @@ from tests.support.tiers import mostly_long
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", mostly_long(range(3 * len(FAULTS)), 1, 2))
+@pytest.mark.parametrize("seed", mostly_long(range(3 * len(FAULTS)), 2))
 def test_no_failure_undoes_the_work_of_users(seed):
     assert run_ledger(seed) == []

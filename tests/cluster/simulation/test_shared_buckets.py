@@ -10,6 +10,7 @@ from mount.protocol.requests import ConfirmRequest
 from tests.cluster.simulation import test_inherited_owners as owners
 from tests.cluster.simulation.test_bucket_watch import (
     MINUTE_S,
+    MOUNTS,
     WEIGHTS,
     files_of,
     is_called_complete,
@@ -27,10 +28,6 @@ from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
 
-MOUNTS = pytest.mark.parametrize(
-    "nodes",
-    [pytest.param(1, id="one mount"), pytest.param(3, id="cluster", marks=pytest.mark.long)],
-)
 SHARDS = ("a.pt", "b.pt")
 THEIR_RUN = [f"run/step_{step}/{name}" for step in (1, 2) for name in SHARDS]
 HUGE = [f"data/{folder}/{number}" for folder in range(20) for number in range(50)]  # 100 pages
@@ -459,7 +456,8 @@ def test_a_user_hears_of_a_copy_on_a_node_that_has_not_seen_it():
 
 
 @KINDS
-def test_a_private_file_stays_so_if_its_directory_is_opened(kind):
+@pytest.mark.parametrize("change", [{"mode": 0o755}, {"uid": BOB.uid}], ids=["chmod", "chown"])
+def test_a_private_file_stays_so_if_its_directory_is_opened(kind, change):
     async def story(cluster):
         node = await owners.cold_start(cluster, kind)
         await node.makedirs("alice", 0o700, ALICE)
@@ -467,7 +465,7 @@ def test_a_private_file_stays_so_if_its_directory_is_opened(kind):
         upload(cluster, "alice/keys.json")
         await cluster.sleep(MINUTE_S)
         shown = await access_of(node, "alice/keys.json")
-        await node.chmod("alice", 0o755)
+        await owners.change(node, "alice", **change)
         await owners.wait(node)
         node = await owners.cold_start(cluster, kind)
         assert await access_of(node, "alice/keys.json") == shown == (ALICE.uid, ALICE.gid, 0o600)
