@@ -44,7 +44,7 @@ def test_user_resumes_a_run_of_the_bucket(team: Team) -> None:
     assert len(losses) == LAST_STEP
 
     team.create_cluster([1, 2, 3])
-    team.type(1, f"chown -R {USER.pw_name}: /ckpt/run")
+    team.type(1, f"chown -R {USER.pw_name} /ckpt/run && chmod -R go-w /ckpt/run")
     runs, ports = team.paths("run"), free_ports(2)
     # TensorBoard has two readers: the default one, and the one in Python for machines that lack it.
     boards = {
