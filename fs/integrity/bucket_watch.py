@@ -24,7 +24,7 @@ import trio
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.pointers import is_index
 from fs.errors import CkptfsError, FsError
-from fs.integrity.listed_changes import Change, Listing, ListingComparison, in_safe_order
+from fs.integrity.listed_changes import ListedChange, Listing, ListingComparison, in_safe_order
 from fs.integrity.object_check import OBJECTS_AT_ONCE, ObjectCheck
 from fs.integrity.unfinished_copies import UnfinishedCopies
 from fs.metadata.object_table import StoredObject
@@ -219,7 +219,7 @@ class BucketWatch:
 
     async def _follow(self, listing: Listing, name: str | None) -> bool:
         """Makes the mount match a listing. Returns whether that has changed anything."""
-        now_s, followed = trio.current_time(), list[Change]()
+        now_s, followed = trio.current_time(), list[ListedChange]()
         changes = [
             change
             async for change in in_slices(await self._comparison.changes(listing))
@@ -236,7 +236,7 @@ class BucketWatch:
         deleted = (change.key for change in changes if change.listed is None)
         emptied = {above for key in deleted for above in prefixes_above(key.removesuffix("/"))}
 
-        async def attempt(change: Change) -> None:
+        async def attempt(change: ListedChange) -> None:
             # While a directory is being deleted, its own object must not return.
             is_emptied = change.key.endswith("/") and change.key in emptied
             if self._keeps_name(change) or (is_emptied and self._has_entries(change.key)):
@@ -288,7 +288,7 @@ class BucketWatch:
             log.warning("the mount cannot show a change in the store: %s", error)
         return objects.get(key) != row
 
-    def _keeps_name(self, change: Change) -> bool:
+    def _keeps_name(self, change: ListedChange) -> bool:
         """Returns whether a lost file stays, because only its name shows that a checkpoint of ckptfs lacks it."""
         row = change.row
         if row is None or change.listed is not None or row.is_foreign or not self._check.lacks(row):
@@ -308,7 +308,7 @@ class BucketWatch:
         others = itertools.islice(self._transfer.objects.below(group.entry + "/"), OBJECTS_AT_ONCE)
         return any(role_of(one.key) == role and not self._check.lacks(one) for one in others)
 
-    def _note_failure(self, change: Change) -> None:
+    def _note_failure(self, change: ListedChange) -> None:
         """Doubles the pause before the next attempt, so that an object which cannot be shown costs few requests."""
         _, pause_s = self._failed.pop(change.id, (0.0, INTERVAL_S / 8))
         pause_s = min(2 * pause_s, MAX_RETRY_S)

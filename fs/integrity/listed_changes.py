@@ -60,7 +60,7 @@ def _is_empty(page: Page) -> bool:
     return page.next_token is not None and not (page.objects or page.prefixes)
 
 
-class Change(NamedTuple):
+class ListedChange(NamedTuple):
     """A key whose record (*row*) differs from its object (*listed*). None: there is none."""
 
     key: str
@@ -91,7 +91,7 @@ class ListingComparison:
         self._arrivals = arrivals
         self._check = check
 
-    async def changes(self, listing: Listing) -> list[Change]:
+    async def changes(self, listing: Listing) -> list[ListedChange]:
         """Returns the objects that seem to be new, replaced, deleted or back."""
         changes, keys = [], sorted(one.key for one in listing.objects)
         async for listed in in_slices(listing.objects):
@@ -101,7 +101,7 @@ class ListingComparison:
                 is_other = row.etag != listed.etag and not row.key.endswith("/")
                 is_changed = is_other or self._check.lacks(row)
             if is_changed and not self._differences.is_changing(listed.key):
-                changes.append(Change(listed.key, row, listed))
+                changes.append(ListedChange(listed.key, row, listed))
         async for row in in_slices(self._rows(listing)):
             # A directory needs no object of its own, if others lie below it.
             following = "".join(keys[bisect.bisect_left(keys, row.key) :][:1])
@@ -112,7 +112,7 @@ class ListingComparison:
                 is_listed = following == row.key  # but only its own has its owner and mode
             is_entry = listing.is_deep or not row.key.endswith("/")
             if is_entry and not is_listed and self._was_there(row, listing):
-                changes.append(Change(row.key, row, None))
+                changes.append(ListedChange(row.key, row, None))
         return changes
 
     async def changed_trees(self, listing: Listing) -> list[str]:
@@ -146,10 +146,10 @@ class ListingComparison:
                     yield row
 
 
-def in_safe_order(changes: Iterable[Change]) -> Iterator[list[Change]]:
+def in_safe_order(changes: Iterable[ListedChange]) -> Iterator[list[ListedChange]]:
     """Yields batches in the order of a save: pointers and markers go before their weights, and come after them."""
 
-    def rank(change: Change) -> tuple[int, int]:
+    def rank(change: ListedChange) -> tuple[int, int]:
         name = change.key.rpartition("/")[2]
         is_marker = is_index(name) or FINAL_MARKERS.fullmatch(name) is not None
         stage = 2 if is_tracker(name) else int(is_marker)

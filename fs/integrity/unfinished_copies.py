@@ -25,7 +25,7 @@ import trio
 
 from fs.checkpoints.names import has_weights_suffix
 from fs.checkpoints.records import may_hold_weights
-from fs.integrity.listed_changes import Change, Listing
+from fs.integrity.listed_changes import ListedChange, Listing
 from fs.integrity.object_check import OBJECTS_AT_ONCE
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ListedObject, StoreRefused
@@ -104,7 +104,7 @@ class UnfinishedCopies:
 
     # arrivals
 
-    async def note(self, listing: Listing, changes: Iterable[Change]) -> None:
+    async def note(self, listing: Listing, changes: Iterable[ListedChange]) -> None:
         """Notes the objects of a listing that are about to appear in the mount."""
         arriving: dict[Place, list[ListedObject]] = {}
         changed = {change.key for change in changes if change.has_new_contents}
