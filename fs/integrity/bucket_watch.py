@@ -284,6 +284,8 @@ class BucketWatch:
                 if is_followed and not (row.is_foreign or key.endswith("/")):
                     verb = "deleted" if listed is None else "replaced"
                     log.warning("another program has %s %s; the mount follows it", verb, url)
+                    if listed is None:
+                        self._check.note_removed(key)
         except StoreRefused as error:  # for example, it has a colleague's key of KMS
             log.warning("the mount cannot show a change in the store: %s", error)
         return objects.get(key) != row

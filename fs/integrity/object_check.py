@@ -17,6 +17,7 @@ import itertools
 import logging
 import stat
 import threading
+import time
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -56,6 +57,11 @@ RETRY_S = 0.3
 TRUST_S = 30.0  # how long evictions rely on the records after the store did not answer
 POLL_INTERVAL_S = 2.0
 CHECK_PAUSE_FACTOR = 20  # pause after a check of all objects, as a multiple of its duration
+REMOVED_S, MAX_REMOVED = 3600.0, 10_000  # how long commands tell of deletions, and of how many
+_REMOVED_WARNING = (
+    "deleted files: {}, which ckptfs had uploaded, and another program has deleted from the store{}; "
+    "if that was not intended, check the lifecycle rules of the bucket"
+)
 _LOST_WARNING = (
     "lost files: {}, missing from the store and from all nodes{}; "
     "restore the objects, or delete the files"
@@ -173,6 +179,7 @@ class ObjectCheck:
         self._is_due = False  # an object was missing, so others may be missing too
         self._lost: dict[str, StoredObject] = {}
         self._outdated: dict[str, StoredObject] = {}
+        self._removed_s: dict[str, float] = {}
 
     async def check(self, objects: Collection[StoredObject]) -> CheckResult:
         """Checks objects in the store. Missing ones are uploaded again if a node has their contents."""
@@ -413,10 +420,27 @@ class ObjectCheck:
                 del self._lost[key]
         return True
 
+    def note_removed(self, key: str) -> None:
+        """Notes that a file which ckptfs had uploaded has lost its name, because its object was deleted."""
+        self._removed_s[key] = time.monotonic()
+        if len(self._removed_s) > MAX_REMOVED:
+            del self._removed_s[next(iter(self._removed_s))]
+
+    def removal_warnings(self, path: str, *, with_name: bool) -> list[str]:
+        """Returns a warning if such files at or below a path have gone lately, and have not returned."""
+        since_s, below = time.monotonic() - REMOVED_S, f"{path}/".lstrip("/")
+        self._removed_s = {key: at_s for key, at_s in self._removed_s.items() if at_s > since_s}
+        keys = [key for key in self._removed_s if f"{key}/".startswith(below)]
+        missing = [key for key in keys if self._objects.get(key) is None]
+        return self._warning(_REMOVED_WARNING, missing, with_name=with_name)
+
     def warnings(self, *, with_name: bool) -> list[str]:
         """Returns the warning of `ckptfs status` about lost files, if any. *with_name*: it names the first."""
         self.count_lacking()
-        if not self._lost:
+        return self._warning(_LOST_WARNING, self._lost, with_name=with_name)
+
+    def _warning(self, text: str, keys: Collection[str], *, with_name: bool) -> list[str]:
+        if not keys:
             return []
-        first = f" (the first: {self._store.url(min(self._lost))})" if with_name else ""
-        return [_LOST_WARNING.format(len(self._lost), first)]
+        first = f" (the first: {self._store.url(min(keys))})" if with_name else ""
+        return [text.format(len(keys), first)]

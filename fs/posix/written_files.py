@@ -64,7 +64,7 @@ class WrittenFile:
     has_new_edit: bool = False  # since its last snapshot
     is_reopened: bool = False
     opened_as: Stamp | None = None  # the version that its last open has found
-    opened_s: float = math.inf
+    opened_s: float = math.inf  # the first look after that open
     has_chunks: bool = False  # an open has added more than a record of a log
     is_cut: bool = (
         False  # its version may have only a part of a write(2), whose rest changes no time
@@ -122,11 +122,12 @@ class WrittenFiles:
         if attr.size and (recorded := self._index.attr(attr.ino)) is not None:
             file = self.of(attr)
             file.opened_as = Stamp(recorded.size, recorded.mtime_ns)
-            file.opened_s = trio.current_time()
+            file.opened_s = math.inf
 
     def is_unused(self, attr: Attr) -> bool:
         """Returns whether a file was opened again for appending, and is still as its last close has left it."""
         file, open_files = self.look_at(attr), self._open_files
+        file.opened_s = min(file.opened_s, trio.current_time())
         appends = bool(open_files.writer_flags(attr.ino) & os.O_APPEND)
         return appends and file.stamp == file.opened_as and not open_files.has_unsaved_bytes(attr)
 

@@ -225,15 +225,17 @@ class ConfirmAnswer(Answer):
 
     timed_out: the store or the elected node has not answered
     has_missed: the store has lacked objects, so only the publishing node knows which files are durable
+    removals: warnings about files that have gone with their objects
     """
 
     timed_out: bool = False
     has_missed: bool = False
     damaged: list[DamageReport] = []
+    removals: list[str] = []
 
     def warnings(self) -> list[str]:
         silent = "the store has not confirmed that it still has the files that count as durable; ask again"
-        return [report.warning for report in self.damaged] + [silent] * self.timed_out
+        return [one.warning for one in self.damaged] + self.removals + [silent] * self.timed_out
 
 
 class LsAnswer(Answer):

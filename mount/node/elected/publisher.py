@@ -96,7 +96,8 @@ async def confirm_checkpoints(node: Node, request: ConfirmRequest, job: Job) -> 
         if visible(save.directory + save.files[0], node.core.index, "key") != HIDDEN
     ]
     damaged += await report_copies(node, key)
-    return ConfirmAnswer(not is_confirmed, uploads.object_check.has_missed, damaged)
+    removals = uploads.object_check.removal_warnings(key, with_name=caller.get().is_manager)
+    return ConfirmAnswer(not is_confirmed, uploads.object_check.has_missed, damaged, removals)
 
 
 async def until_durable(node: Node, request: FsyncRequest, job: Job) -> FsyncAnswer:

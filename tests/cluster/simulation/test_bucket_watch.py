@@ -168,6 +168,7 @@ def test_saved_files_are_kept_while_a_node_has_them(nodes, is_evicted):
             for node in members:
                 shown = text if is_evicted else b"ours"
                 assert await files_of(node) == deleted | {"replaced.txt": shown}
+            assert ("deleted files: 1," in await lines_of(members[-1])) == is_evicted
 
     play(story, nodes)
 

@@ -53,8 +53,7 @@ def test_cached_files_are_uploaded_to_a_recreated_bucket(node: S3Mount, director
     node.bucket.client.create_bucket(Bucket=node.bucket.name)
     wait_until(lambda: node.stored(directory / "kept") == b"kept", "uploaded again")
     node.wait_durable(directory / "new")
-    # the bucket may have returned in the middle of a check, which is then repeated
-    wait_until(lambda: "lost files: 1," in node.cli_status(), "the warning")
+    wait_until(lambda: "deleted files: 1," in node.cli_status(), "the warning")
     assert node.key(directory / "lost") in node.cli_status()
-    (directory / "lost").unlink()
+    assert not (directory / "lost").exists()
     node.wait_durable()
