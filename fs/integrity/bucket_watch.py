@@ -101,16 +101,24 @@ class BucketWatch:
         """Whether the sweep is known to find each change within a minute."""
         return self._bucket_pages > 0 and max(self._bucket_pages, self._swept_pages) <= SMALL_PAGES
 
+    @property
+    def _is_large(self) -> bool:
+        """Whether the sweep has begun, and may take longer than that."""
+        return self._swept_pages + self._bucket_pages > 0 and not self.is_small
+
     def note(self, prefixes: list[str]) -> None:
         """Notes that programs have looked into directories."""
         for prefix in prefixes:
             _remember(self._looked_s, prefix, trio.current_time())
 
-    async def compare(self, prefix: str) -> None:
-        """Returns when the names in a directory are recent, or cannot be made so. Where jobs save, it does not wait."""
-        if prefix in self._running or not (self.is_small or self._age_s(prefix) < FRESH_S):
+    async def compare(self, prefix: str, *, is_for_command: bool = False) -> None:
+        """Returns when the names in a directory are recent, if possible. Where jobs save, only commands wait."""
+        trees = (above for above in ("", *prefixes_above(prefix)) if above not in self._wide)
+        is_fresh = min(map(self._age_s, (prefix, *trees))) < FRESH_S
+        if prefix in self._running or (self._is_large and not is_fresh):
             self._start(prefix, partial(self._compare_directory, prefix))
-            if not self._is_saved_in(prefix) and (done := self._running.get(prefix)) is not None:
+            done = self._running.get(prefix)
+            if done is not None and (is_for_command or not self._is_saved_in(prefix)):
                 await done.wait()
 
     def _is_saved_in(self, prefix: str) -> bool:
@@ -140,7 +148,7 @@ class BucketWatch:
     def _choose(self) -> list[str]:
         """Returns the directories for this pass."""
         chosen = self.copies.due()[:BUSY_LISTINGS]
-        if self.is_small or not self._swept_pages + self._bucket_pages:
+        if not self._is_large:
             return chosen
         # A command or an eviction has found these changes.
         found = (row.key for row in self._check.lacking("") if row.is_foreign)

@@ -82,6 +82,8 @@ async def find_copies(node: Node, key: str) -> None:
     """Asks a bucket into which checkpoints at or below a key other programs are still uploading."""
     if isinstance(watch := node.store_watch, BucketWatch):
         with trio.move_on_after(CONFIRM_S), contextlib.suppress(StoreError):
+            # Otherwise the command's own listing would bring files of which this answer knows nothing.
+            await watch.compare(f"{key}/".lstrip("/"), is_for_command=True)
             await watch.copies.confirm(key)
 
 

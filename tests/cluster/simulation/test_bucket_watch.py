@@ -397,6 +397,17 @@ def test_the_first_look_into_a_large_bucket_finds_a_run(nodes, path):
 
 
 @MOUNTS
+def test_the_first_command_in_a_large_bucket_hears_of_a_copy(nodes):
+    async def story(cluster, members):
+        await members[-1].walk()
+        await cluster.sleep(2 * MINUTE_S + 5)
+        cluster.store.put("users/me/step_1/a.pt", WEIGHTS, {})
+        assert "more may follow" in (await row_of(members[-1], "users/me/step_1")).problem
+
+    play(story, nodes, [*LARGE, "users/me/old"])
+
+
+@MOUNTS
 def test_no_save_waits_for_a_listing(nodes):
     async def story(cluster, members):
         node = members[-1]
