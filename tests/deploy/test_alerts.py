@@ -158,6 +158,7 @@ def test_every_alert_has_a_test_case() -> None:
     assert {rule["alert"] for group in groups for rule in group["rules"]} == set(CASES)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_each_alert_fires_only_in_its_case(tmp_path: Path) -> None:
     cases = [as_case({}, [])] + [as_case(changed, [name]) for name, changed in CASES.items()]

@@ -267,6 +267,7 @@ def test_slurm_jobs_on_several_nodes(slurm: Slurm, etcd: EtcdCluster) -> None:
         assert (slurm.store / f"alice/run-7/{job}").stat().st_size == 1_000_000
 
 
+@pytest.mark.long
 @pytest.mark.frameworks
 def test_restarted_ranks_resume_from_the_newest_checkpoint(prepared: Mount, tmp_path: Path) -> None:
     lib.need_installed("torch")

@@ -55,6 +55,7 @@ def test_train_killed_and_resumed(has_torch: None, ckpt: Path, tmpfs_dir: Path) 
     assert last_line(lib.run(*TRAIN, run, *OPTIONS)) == uninterrupted
 
 
+@pytest.mark.long
 def test_train_removes_unfinished_checkpoints(has_torch: None, ckpt: Path) -> None:
     (ckpt / "step-000003.pt.tmp").write_bytes(b"half a checkpoint")
     output = lib.run(*TRAIN, ckpt, "--steps", "4", "--every", "2", "--width", "16")
@@ -138,6 +139,7 @@ def test_three_nodes(forked_env: dict[str, str]) -> None:
     assert_no_daemons(Path(env["CKPTFS_RUN_DIR"]))
 
 
+@pytest.mark.long
 @pytest.mark.services
 def test_quickstart_interrupted(quickstart_env: dict[str, str], tmp_path: Path) -> None:
     mountpoint = tmp_path / "ckpt"

@@ -64,6 +64,7 @@ def test_save_and_load_with_other_numbers_of_ranks(has_torch: None, mnt_obj: Mou
         lib.ranks("hyperpod", 1, "run", f"plain=30={plain}", "latest=30", env=env)
 
 
+@pytest.mark.long
 def test_load_through_another_node_after_the_first_died(has_torch: None, etcd: EtcdCluster) -> None:
     lib.need_installed("amzn_sagemaker_checkpointing")
     nodes = NodeMaker(etcd)
@@ -80,6 +81,7 @@ def test_load_through_another_node_after_the_first_died(has_torch: None, etcd: E
             mount.close()
 
 
+@pytest.mark.long
 def test_load_from_s3_when_the_gateway_is_unreachable(
     has_torch: None, make_mount: Callable[..., Mount], rgw: Rgw, proxy: FaultProxy, tmp_path: Path
 ) -> None:

@@ -49,6 +49,7 @@ def commands_env(tmp_path: Path) -> dict[str, str]:
     return {"PATH": f"{directory}:{os.environ['PATH']}"} | lib.LOOPBACK
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", mostly_long(EXPECTED, "torch_plain", "dcp_async", "safetensors_save")
 )

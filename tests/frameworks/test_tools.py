@@ -55,6 +55,7 @@ def git(repository: Path, *arguments: str | os.PathLike[str]) -> str:
     return lib.run("git", "-C", repository, *identity, *arguments)
 
 
+@pytest.mark.long
 def test_git(ckpt: Path, tmpfs_dir: Path) -> None:
     """Commits, clones (with hard links, with copies, and from another filesystem), merges, and runs gc and fsck."""
     lib.need_command("git")
@@ -91,6 +92,7 @@ def test_git(ckpt: Path, tmpfs_dir: Path) -> None:
             assert_same_tree(tmpfs_dir / "back" / name, work / name)
 
 
+@pytest.mark.long
 def test_rsync(ckpt: Path, tmpfs_dir: Path) -> None:
     """Copies a tree to the mount, updates the copy, and copies it back. rsync then finds no difference."""
     lib.need_command("rsync")

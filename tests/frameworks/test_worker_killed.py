@@ -101,6 +101,7 @@ def test_distributed_checkpoints(torch: Any, killed: tuple[Path, Killer]) -> Non
             lib.ranks("dcp", 1, "load", path / "world-2")
 
 
+@pytest.mark.long
 def test_sqlite(killed: tuple[Path, Killer]) -> None:
     path, killer = killed
     database = sqlite3.connect(path / "run.sqlite", isolation_level=None)
@@ -125,6 +126,7 @@ def test_sqlite(killed: tuple[Path, Killer]) -> None:
     database.close()
 
 
+@pytest.mark.long
 def test_trees_copied_packed_and_removed(killed: tuple[Path, Killer], tmpfs_dir: Path) -> None:
     """Thousands of changes of the namespace, each of which must be executed exactly once."""
     path, killer = killed

@@ -198,6 +198,7 @@ def test_root_without_cap_sys_admin(prepared: Mount) -> None:
     assert mounts_under(prepared.base) == []
 
 
+@pytest.mark.long
 def test_failed_start_leaves_only_its_log(prepared: Mount) -> None:
     broken = prepared.base / "broken"
     broken.mkdir()

@@ -66,6 +66,7 @@ def test_retry_after_temporary_error_gives_same_result(
             check_next_try(store, bucket, make, case, caught.value, name in STORED)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", SILENT)
 def test_calls_without_an_answer_time_out(
     make_store: Callable[..., S3Store],

@@ -289,6 +289,7 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
     assert linked.resume([alone] * 2) == step
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", ["b944206", only_long(RELEASE_0_2), only_long("ffa58dc")])
 def test_nodes_of_an_old_release_are_refused(site, commit):
     cluster, problem = Cluster(site), f"runs ckptfs {VERSIONS[commit]}, which does not work"

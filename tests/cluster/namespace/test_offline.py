@@ -64,6 +64,7 @@ def pair(nodes_own_etcd: NodeMaker) -> Pair:
     return Pair(nodes_own_etcd)
 
 
+@pytest.mark.long
 def test_offline_changes_are_published_when_etcd_returns(pair: Pair) -> None:
     (pair.a / "before").write_text("before")
     (pair.a / "d").mkdir()

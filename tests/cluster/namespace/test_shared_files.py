@@ -200,6 +200,7 @@ def connect(path, timeout_s=DEADLINE_S):
     return contextlib.closing(sqlite3.connect(path, timeout_s, isolation_level=None))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "pragma",
     [

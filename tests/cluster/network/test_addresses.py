@@ -108,6 +108,7 @@ print(_listen(sys.argv[1], [], kept, loopback=False) is kept)
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("listen", ["two", "10.9.2.0/24"])
 @pytest.mark.parametrize("fault", ["link set two down", "address flush dev two", "link delete two"])
 def test_a_new_worker_starts_while_its_network_is_down(listen, fault):

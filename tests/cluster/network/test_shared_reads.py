@@ -93,6 +93,7 @@ def test_concurrent_readers_download_an_object_about_once(
     assert 1 <= sent <= 1.5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGKILL, only_long(signal.SIGSTOP)], ids=["dead", "silent"])
 def test_read_succeeds_if_its_broker_fails(
     start: Callable[..., ReadingNodes], how: signal.Signals

@@ -39,6 +39,7 @@ def stopped(mounts):
             kill_pid(pid, signal.SIGCONT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("tier", "synchronous"),
     [

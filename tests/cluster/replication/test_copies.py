@@ -93,6 +93,7 @@ def test_lost_replicas_are_replaced_with_few_etcd_requests(nodes: NodeMaker) -> 
     wait_replicated(two.path / "d", mount=two)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("replicas", "least_s"), [("0", 1.5), ("1", 2.5)])
 def test_peer_mib_s_limits_traffic_between_nodes(
     nodes: NodeMaker, replicas: str, least_s: float

@@ -62,6 +62,7 @@ def test_a_job_keeps_three_checkpoints_in_ram_for_one(nodes, add, disk, persist)
     assert_whole(a, 4)
 
 
+@pytest.mark.long
 def test_the_files_of_a_vanished_disk_get_new_copies(nodes, add, tmp_path):
     a, b, c = add("a"), add("b"), add("c")
     wait_until(lambda: all(len(members_of(each)) == 3 for each in (a, b, c)), "all nodes")

@@ -22,6 +22,7 @@ from tests.support.waiting import wait_until
 MIB = 1 << 20
 
 
+@pytest.mark.long
 def test_local_writes_evict_replicas_of_other_nodes(nodes: NodeMaker) -> None:
     one, two = nodes.add("a", size="200MiB"), nodes.add("b", size="200MiB")
     wait_until(lambda: len(members_of(one)) == 2, "both nodes")

@@ -16,6 +16,7 @@ from tests.support.virtual.writer import Process
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_a_lost_file_returns_while_synced_ranks_live_on():
     async def story(cluster):
         ranks = first, lost, _ = [Process(await cluster.add()) for _ in range(3)]
@@ -109,6 +110,7 @@ def fill(node, fh, offset, data):
     node.parts.vfs.arena.touch(fh & FH_INO_MASK)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("usual", "last", "end", "is_undone"),
     [

@@ -43,6 +43,7 @@ async def run_jobs(cluster, node, names):
         await node.remove(name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [

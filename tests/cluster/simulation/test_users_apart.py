@@ -218,6 +218,7 @@ TAKERS = {
 }
 
 
+@pytest.mark.long
 @MOUNTS
 @pytest.mark.parametrize("taker", TAKERS)
 def test_retained_files_leave_a_path_of_another_user(kind, taker):

@@ -31,6 +31,7 @@ def in_store(mount: Mount) -> list[str]:
     return [key for each in result["retained"] for key in each["keys"]]
 
 
+@pytest.mark.long
 def test_restored_checkpoint_appears_on_every_node(nodes: NodeMaker, store: Path) -> None:
     nodes.settings = RULE
     nodes.options = ("--durable", f"file://{store}")

@@ -95,6 +95,7 @@ def wait_until_durable(mount: Mount) -> None:
 # a stream of checkpoints
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["write", "mapped", "allocated"])
 def test_streams_larger_than_the_arena_succeed(
     make_mount: MakeMount, disk: Disk, writers: Writers, lane: str, how: str
@@ -214,6 +215,7 @@ def test_a_writer_gets_memory_that_is_free_only_a_moment_after_it_was_given_up(
     disk.go_online()
 
 
+@pytest.mark.long
 def test_writers_wait_until_the_store_is_back(
     make_mount: MakeMount, disk: Disk, writers: Writers, lane: str
 ) -> None:
@@ -300,6 +302,7 @@ def test_blocked_writers_can_be_killed(
     assert is_whole(str(mount.path / "after"), SIZE_MIB // 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("resend", RESENDS)
 def test_blocked_writers_survive_a_worker_crash(
     make_mount: MakeMount, disk: Disk, writers: Writers, lane: str, resend: str

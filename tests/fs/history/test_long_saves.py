@@ -48,6 +48,7 @@ async def observe(job):
     return costs_of(run)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(25), [492], only_long(range(25, 500))], ids=str)
 def test_saves_are_as_long_as_the_job_measures_them(seeds):
     for job in map(TimedJob, seeds):

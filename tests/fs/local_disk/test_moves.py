@@ -100,6 +100,7 @@ def test_closed_files_move_only_when_the_next_save_needs_their_ram(start, nvme):
     assert mount.status()["disk"]["used_bytes"] == 0
 
 
+@pytest.mark.long
 def test_eight_writers_save_more_than_ram_holds(start, nvme, lane):
     mount = start(lane=lane)
     sizes = [40 * MIB, *[6 * MIB] * 7]
@@ -162,6 +163,7 @@ def test_a_moved_file_can_be_changed_like_any_other(start, nvme, lane):
     assert not is_on_disk(mount, path)
 
 
+@pytest.mark.long
 def test_writes_during_a_move_are_never_lost(start):
     mount, size = start(), 24 * MIB
     path, expected = save(mount.path / "file", size), bytearray(data_of("file", size))

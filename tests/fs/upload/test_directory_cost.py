@@ -102,6 +102,7 @@ def test_log_grows_in_place_unless_it_is_rewritten(node, root, cost, size):
     run(story)
 
 
+@pytest.mark.long
 def test_log_does_not_wait_for_a_slow_checkpoint(node, root, cost, monkeypatch):
     monkeypatch.setattr(publisher, "LOG_PATIENCE_S", 0)
     may_send, put_part = threading.Event(), node.store.put_part

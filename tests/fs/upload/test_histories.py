@@ -95,6 +95,7 @@ async def _train(history: History, keep: int, lags: list[int]) -> None:
         lags.append(step - durable)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("persist", "keep", "slowness"), [("always", 1, 6), ("always", 3, 3), ("latest", 1, 3)]
 )

@@ -73,6 +73,7 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     wait_for_text(b, "first", "from a")
 
 
+@pytest.mark.long
 @pytest.mark.mount
 @pytest.mark.services
 def test_etcd_survives_kills_and_unmounts_of_its_nodes(node):

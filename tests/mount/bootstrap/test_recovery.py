@@ -54,6 +54,7 @@ def test_new_members_get_the_recovered_database(member):
     trio.run(main)
 
 
+@pytest.mark.long
 def test_a_member_with_other_data_gets_no_vote(member, monkeypatch):
     """The state after a recovery by release 0.2.0, which neither committed the log nor took a snapshot."""
 

@@ -282,6 +282,7 @@ def test_doctor_runs_all_checks_and_leaves_no_mount(tmp_path):
     assert Path("/proc/self/mounts").read_text().count("ckptfs-doctor") == before
 
 
+@pytest.mark.long
 def test_leftovers_are_reported_with_advice(make_mount):
     mount = make_mount(size="64MiB")
     (mount.path / "kept").write_bytes(b"x" * 4096)

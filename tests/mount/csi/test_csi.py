@@ -172,6 +172,7 @@ def node(_nothing_left: None) -> Iterator[Node]:
     assert not has_traceback
 
 
+@pytest.mark.long
 @pytest.mark.mount
 def test_a_job_outlives_daemon_and_plugin(node: Node) -> None:
     store = node.mount.base / "store"
@@ -216,6 +217,7 @@ def test_a_job_outlives_daemon_and_plugin(node: Node) -> None:
     assert (store / "team/run/log").read_bytes() == b"x" * rounds
 
 
+@pytest.mark.long
 @pytest.mark.mount
 def test_volumes_wait_and_are_limited(node: Node) -> None:
     node.start_plugin()
@@ -266,6 +268,7 @@ def test_volumes_wait_and_are_limited(node: Node) -> None:
     assert mounts.mount_at(str(node.mount.path)) is None
 
 
+@pytest.mark.long
 @pytest.mark.mount
 def test_calls_fail_until_a_suitable_daemon_starts(node: Node) -> None:
     node.mount.env["CKPTFS_STOP_GRACE_S"] = "2"

@@ -21,6 +21,7 @@ def with_etcd(test):
     return pytest.mark.mount(pytest.mark.services(test))
 
 
+@pytest.mark.long
 @with_etcd
 def test_node_that_ends_early_serves_the_others(site):
     site.config.write_text(HOURLY)

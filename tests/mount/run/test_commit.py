@@ -64,6 +64,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.long
 @pytest.mark.mount
 def test_an_open_at_any_moment_of_a_recovery_finds_the_whole_save(site):
     (site.base / "job.py").write_text(RESTARTS)

@@ -93,6 +93,7 @@ def test_next_job_sees_what_the_user_has_made(site, pending, work):
     assert len(list(unsaved.parent.glob("data/*"))) == 3  # step_4/ and `latest`
 
 
+@pytest.mark.long
 def test_batch_script_costs_no_pending_save(site):
     site.config.write_text(HOURLY)
     # The logs come last, because they are uploaded again after 20 s whatever the rule says.

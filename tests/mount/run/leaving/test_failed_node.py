@@ -48,6 +48,7 @@ def is_stored(site, step):
     return (site.store / f"step_{step}/w.pt").exists()
 
 
+@pytest.mark.long
 @with_etcd
 def test_first_node_exits_while_the_other_hangs_in_a_save(site):
     site.config.write_text('[[rules]]\npath = "ram"\npersist = "never"\n' + HOURLY)

@@ -186,6 +186,7 @@ def test_node_that_cannot_prepare_ends_the_other(site):
     assert not site.leftovers()
 
 
+@pytest.mark.long
 @pytest.mark.mount
 @pytest.mark.parametrize("cause", ["keys", "configuration"])
 def test_node_without_the_store_ends_the_other(site, cause):

@@ -64,6 +64,7 @@ def test_each_signal_reaches_the_command_of_its_task_once(site, layout):
     assert not any("got " in task.output for task in others)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", [pytest.param("aa", marks=pytest.mark.long), TWO_NODES])
 def test_signals_to_all_processes_stop_no_daemon(site, layout):
     tasks = start_catchers(site, layout)
@@ -78,6 +79,7 @@ def test_signals_to_all_processes_stop_no_daemon(site, layout):
     check_saves(site, tasks)
 
 
+@pytest.mark.long
 @pytest.mark.services
 def test_warnings_during_the_start_and_the_end_do_no_harm(site):
     """The second node holds up the start and the end of the first."""

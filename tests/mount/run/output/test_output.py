@@ -135,6 +135,7 @@ def test_misspelt_commit_is_told_even_after_one_save(site):
     assert f"the log stays in {log}" in output and "meta.jsno" in log.read_text()
 
 
+@pytest.mark.long
 @with_etcd
 def test_trouble_of_a_cluster_is_told_once_while_it_runs(site):
     def mount(*options):

@@ -19,6 +19,7 @@ WRITE = 'echo only > "$CKPTFS_DIR/ram"; echo ready; await joined'
 LATE = 'touch "$SHARED/joined"; sleep 3; cat "$CKPTFS_DIR/ram"\n' + SAVE.format(1)
 
 
+@pytest.mark.long
 @with_etcd
 def test_elastic_job_grows_from_one_node(site):
     site.config.write_text(IN_RAM)
