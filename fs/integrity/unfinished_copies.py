@@ -77,7 +77,8 @@ class Copy:
 
     def warning(self) -> str:
         remedy = "wait for that upload, or repeat it" if self.awaited else "ask again in a minute"
-        remedy = "rename that file, or delete it" if self.replaced else remedy
+        if self.replaced:
+            remedy = "the store no longer has that version: rename the file in the mount to keep it"
         return f"a checkpoint does not count yet: {self.reason()}; {remedy}"
 
 
