@@ -135,6 +135,10 @@ class SharedCatalog(Catalog, Protocol):
         """Like `set_attr` with a new version, but raises EditOvertaken instead of deciding a conflict."""
         ...
 
+    def note_append(self, node: int) -> bool:
+        """Notes the close of a log that was only appended to. Returns whether that may be published later."""
+        ...
+
     async def note_base(self, attr: Attr) -> None:
         """Notes that a file has just got the bytes of its version, which writers may change next."""
         ...

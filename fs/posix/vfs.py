@@ -35,7 +35,7 @@ from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, EditOvertaken, EditRefused, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
-from fs.metadata.usage import USAGE_XATTR
+from fs.metadata.usage import USAGE_XATTR, FileUse, usage_of
 from fs.posix.changes import Changes
 from fs.posix.leaks import LeakedSaves
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
@@ -87,6 +87,12 @@ def _mode_without_privileges(mode: int) -> int:
     """Clears suid, and sgid if the group may execute, as a write by another user does."""
     mode &= ~stat.S_ISUID
     return mode & ~stat.S_ISGID if mode & stat.S_IXGRP else mode
+
+
+def _only_appends(flags: int) -> bool:
+    """Returns whether open(2) flags let a program add bytes to the end of a file, and neither map nor sync it."""
+    relevant = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_DSYNC
+    return flags & relevant == os.O_WRONLY | os.O_APPEND
 
 
 class CopyChecks(Protocol):
@@ -313,6 +319,7 @@ class Vfs:
     ) -> None:
         """Precedes each change that other nodes see. Without *op*, the owner of the file makes it."""
         if self.shared is not None and self._copies is not None and (user := op or attr):
+            await self.writing.publish_closed()
             await self._copies.keep_order(attr.ino if attr else 0, user.uid, destination)
 
     def _notice_change(self, current: Attr) -> None:
@@ -679,6 +686,8 @@ class Vfs:
     async def _open(self, ino: int, flags: int, op: Op) -> int:
         writable = flags & os.O_ACCMODE != os.O_RDONLY
         if writable:
+            if not _only_appends(flags):
+                await self.writing.publish_closed()
             await self.arena.wait_before_open(flags)
         attr = self._attr_with_contents(ino)
         if self._copies is not None and not flags & os.O_TRUNC:
@@ -778,9 +787,28 @@ class Vfs:
     async def flush(self, fh: int) -> None:
         """Handles close(2) of one descriptor: the contents get a new version if they have changed."""
         if fh & FH_WRITABLE:
-            await self._note_usage(fh & FH_INO_MASK, is_sync=False)
-            await self._flush(fh & FH_INO_MASK)
-            await self.snapshots.wait_in_sync(fh & FH_INO_MASK)
+            ino = fh & FH_INO_MASK
+            if not await self._close_without_version(ino):
+                await self._note_usage(ino, is_sync=False)
+                await self._flush(ino)
+            await self.snapshots.wait_in_sync(ino)
+
+    async def _close_without_version(self, ino: int) -> bool:
+        """Leaves the new lines of a log for a later version, if this node has the right to it. Raises FsError."""
+        if self.shared is None or self._copies is None or ino not in self.open_files.logs:
+            return False
+        attr, flags = self.index.attr(ino), self.open_files.writer_flags(ino)
+        if attr is None or not (_only_appends(flags) and self.changes.only_appends(ino)):
+            return False
+        is_shared = ino in self.locked_by_writer or FileUse.SYNCED in usage_of(self.index, ino)
+        if is_shared or self.changes.is_emptied(ino):
+            return False
+        await self._copies.keep_order(ino, attr.uid, None)
+        await self._check_written(ino)
+        if not self.shared.note_append(ino):
+            return False
+        self.writing.note_closed_log(ino)
+        return True
 
     async def flush_open(self, ino: int) -> None:
         """Gives the contents of an open file a new version if they have changed, while its program goes on."""

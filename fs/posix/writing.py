@@ -9,6 +9,7 @@ An open for writing usually ends with the kernel's release. The exceptions are:
     a descriptor from an earlier mount    at its close, or `QUIET_NS` after a change: a dead mount hides the close
     one that has ended with that mount    in a cluster as soon as etcd answers, so that its changes are merged
     children with an inherited descriptor when /proc shows that the openers are done; a change begins it anew
+    a closed log, with the right to it    at the next `catch_up` or change (replicator.cluster.names.log_rights)
     a leaked descriptor of a save         when the file rests and is whole (fs.posix.leaks); likewise
 
 Invariants:
@@ -26,6 +27,9 @@ import logging
 import math
 import os
 import sqlite3
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 import msgspec
@@ -61,6 +65,9 @@ class Merges(Protocol):
 
     def unions(self) -> set[int]:
         """Returns the node ids of unfinished merges. etcd may have published them."""
+
+    def logs_with_rights(self) -> set[int]:
+        """Returns the node ids of logs whose closes an earlier worker may have left unpublished."""
 
     async def until_online(self) -> None:
         """Returns when this worker can publish, and knows what earlier ones have published."""
@@ -111,6 +118,8 @@ class Writing:
         self._running: dict[trio.Event, float] = {}  # releases, and until when `catch_up` waits
         self._failed: list[int] = []  # file handles
         self._mappings: set[int] = set()  # their release has not begun
+        self._closed_logs: set[int] = set()  # likewise
+        self._publishing_logs: Counter[int] = Counter()  # it runs
         self._mapping_added = trio.Event()
         self._noted_outside: set[int] = set()
         self._written_outside: set[int] = set()
@@ -141,6 +150,8 @@ class Writing:
             }
         unions = set() if self._merges is None else self._merges.unions()
         self._vfs.changes.left |= unions
+        if self._merges is not None:
+            outside = outside | self._merges.logs_with_rights()
         for ino in outside | unions:
             open_files.note_open(ino, os.O_RDONLY)  # so it is never evicted
             open_files.outside.add(ino)
@@ -183,6 +194,7 @@ class Writing:
         await self._wait_for_releases()  # one of them may leave a mapping that has ended by now
         for ino in self._open_files.outside - self._vfs.changes.left:
             self._check_outside(ino)
+        self._release_closed_logs()
         while self._failed:
             self._start_release(self._failed.pop(0))
         if self._mappings:
@@ -196,7 +208,11 @@ class Writing:
     async def release(self, fh: int) -> None:
         """Ends one open, after all its descriptors are closed. A mapping that remains takes its place."""
         ino, open_files = fh & FH_INO_MASK, self._open_files
-        if fh & FH_WRITABLE and ino not in self._vfs.locked_by_writer:
+        if (
+            fh & FH_WRITABLE
+            and ino not in self._vfs.locked_by_writer
+            and ino not in self._closed_logs
+        ):
             was_last = open_files.count_writers(ino) == 1
             done = self._note_running()
             try:
@@ -224,7 +240,7 @@ class Writing:
         if is_closed:
             self._vfs.handle_last_close(ino)
 
-    def _start_release(self, fh: int) -> None:
+    def _start_release(self, fh: int, on_end: Callable[[], None] = lambda: None) -> None:
         """Executes a release that does not come from the kernel, in a task of its own."""
 
         async def release(done: trio.Event) -> None:
@@ -236,6 +252,7 @@ class Writing:
             except Exception:
                 log.exception("cannot close inode %d; retrying", fh & FH_INO_MASK)
             finally:
+                on_end()
                 self._note_done(done)
 
         assert self._nursery is not None
@@ -258,6 +275,33 @@ class Writing:
         for done, deadline_s in list(self._running.items()):
             with trio.move_on_at(deadline_s):
                 await done.wait()
+
+    # logs whose closes are published later
+
+    def note_closed_log(self, ino: int) -> None:
+        """Keeps a log open in place of a program that closes it, so that it gets no version yet."""
+        if ino not in self._closed_logs:
+            self._closed_logs.add(ino)
+            self._open_files.note_open(ino, os.O_WRONLY | os.O_APPEND)
+
+    async def publish_closed(self) -> None:
+        """Publishes such logs, so that no later change passes their lines. Waits for at most `CATCH_UP_S`."""
+        if self._closed_logs or self._publishing_logs:
+            self._release_closed_logs()
+            await self._wait_for_releases()
+
+    def is_closing(self, ino: int) -> bool:
+        """Returns whether a log may have closed lines that are not published."""
+        is_waiting = ino in self._closed_logs or ino in self._vfs.changes.left
+        return is_waiting or ino in self._publishing_logs or ino | FH_WRITABLE in self._failed
+
+    def _release_closed_logs(self) -> None:
+        while self._closed_logs:
+            self._publishing_logs[ino := self._closed_logs.pop()] += 1
+            self._start_release(ino | FH_WRITABLE, partial(self._note_published, ino))
+
+    def _note_published(self, ino: int) -> None:
+        self._publishing_logs -= Counter([ino])
 
     # mappings
 
@@ -429,7 +473,8 @@ class Writing:
                     self._index.set_note(OPENERS_NOTE, note)
                     saved = note
             now_s = trio.current_time()
-            if due := {ino: file for ino, file in self._openers.items() if file.due_s <= now_s}:
+            due = {ino: file for ino, file in self._openers.items() if file.due_s <= now_s}
+            if due := {ino: file for ino, file in due.items() if not self.is_closing(ino)}:
                 try:
                     await self._examine(due)
                 except OSError as error:  # no descriptor is left

@@ -97,7 +97,7 @@ class Copies(CacheOwner):
             return WRITING
         if self._cluster is None:
             return LOCAL
-        if self._is_unsent(attr.ino):
+        if self._is_unsent(attr.ino) or self._may_have_further_lines(attr):
             return LOCAL
         is_in_memory = attr.cached or self.is_remote(attr.ino)
         if self._is_stored(attr) and not is_in_memory:
@@ -171,6 +171,10 @@ class Copies(CacheOwner):
     def _is_unsent(self, ino: int) -> bool:
         return self._cluster is not None and self._cluster.handover.has_waiting_change(ino)
 
+    def _may_have_further_lines(self, attr: Attr) -> bool:
+        cluster = self._cluster
+        return cluster is not None and cluster.names.metadata.rights.is_held_elsewhere(attr.ino)
+
     def needs_replicas(self, ino: int) -> bool:
         """Returns whether a file is neither on as many nodes as configured nor in the object store."""
         attr = self._core.index.attr(ino)
@@ -194,6 +198,8 @@ class Copies(CacheOwner):
         durability = self._uploads.durability
         state = durability.upload_state(attr) if is_file else ""
         if state == DURABLE and self._cluster is not None and not self._is_stored_by_name(attr):
+            state = LOCAL
+        if state == DURABLE and self._may_have_further_lines(attr):
             state = LOCAL
         return state, durability.since_ns(attr) or 0
 

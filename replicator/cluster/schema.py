@@ -19,6 +19,7 @@
     _witness/<node>           shows a node that etcd has lost data (replicator.cluster.names.offline.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
+    _recall/<node>/           the log whose right another node has recalled last (replicator.cluster.names.recalls)
     _lock/, _locker/          claims of flock(2); bound to the leases of their nodes (replicator.cluster.locks.queue)
 
 Invariant: values from etcd are validated (BadRecord): another version of ckptfs, or a person with etcdctl, may have
@@ -171,6 +172,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     disk_bytes: int = 0
     disk_used_bytes: int = 0
     last_tag: int = 0  # of the messages that it knows; nodes of 0.7.0 send it no later one
+    recalls_rights: bool = False  # to logs; nodes of 0.7.0 do not
 
 
 def encode(value: object) -> bytes:
@@ -219,6 +221,10 @@ def epoch_key(node: str) -> bytes:
 
 def ops_head(node: str) -> bytes:
     return b"_op/" + node.encode() + b"/"
+
+
+def recall_key(node: str) -> bytes:
+    return b"_recall/" + node.encode() + b"/"
 
 
 def unsure_key(unit: str) -> bytes:

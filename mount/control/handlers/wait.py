@@ -60,6 +60,8 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
     reason = "etcd, the store or the elected node has not answered in time"
     answer = _unconfirmed(request, reason)
     with trio.move_on_after(max(_timeout_s(request) + OVERTIME_S, MIN_WAIT_S)):
+        if node.cluster is not None:
+            await node.cluster.catalog.recall_logs((await walk(node.vfs, request.path))[0])
         answer = await _after_other_writers(node, wait, request, job)
         if answer.timed_out or answer.unsaved:
             return answer

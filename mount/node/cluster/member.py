@@ -62,6 +62,7 @@ class ClusterMember:
         self.node = access.identity.node
         self._core = core
         self._cache = cache
+        self._vfs = vfs
         self.access = access
         self._leaving = trio.Event()
         self._has_left = trio.Event()
@@ -156,6 +157,9 @@ class ClusterMember:
             with trio.move_on_after(LISTING_TIMEOUT_S):
                 await names.membership.until_listed()
         nursery.start_soon(access.rules.run, access.etcd, self._on_rules_changed)
+        nursery.start_soon(
+            names.metadata.rights.run, access.etcd, self._vfs.writing, self.catalog.reader
+        )
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.restorer.run)
         nursery.start_soon(replicas.copier.run)
@@ -192,6 +196,8 @@ class ClusterMember:
             await self._has_left.wait()
             return
         self._leaving.set()
+        with trio.CancelScope(shield=True), trio.move_on_after(LEAVE_TIMEOUT_S / 3):
+            await self.names.metadata.rights.give_up_all(self._vfs.writing)
         with trio.CancelScope(shield=True), trio.move_on_after(LEAVE_TIMEOUT_S):
             try:
                 if self.publishing is not None:

@@ -91,6 +91,7 @@ class ClusterNames:
         self.metadata = ClusterMetadata(
             etcd,
             inodes,
+            self.membership,
             cycles.holders.stand_in(),
             resources.fault,
             calls=core.kernel.calls,
@@ -99,7 +100,6 @@ class ClusterNames:
             read_timeout_s=settings.read_timeout_s,
             cache_s=settings.directory_cache_s,
             peers=cycles.peer_listings.stand_in(),
-            has_lapsed=self.membership.has_lapsed,
             journal=core.own_files.journal,
             may_wait=partial(_may_wait, core, self.membership) if resources.is_job else None,
         )

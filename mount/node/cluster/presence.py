@@ -55,6 +55,7 @@ class Presence:
             lease=self._names.membership.lease,
             keeps_port=self._core.resources.keeps_port,
             last_tag=LAST_TAG,
+            recalls_rights=True,
             rules=access.rules.own_fingerprint,
             arena_bytes=space.size_bytes + disk_bytes,
             used_bytes=space.used_bytes // step * step + disk_used_bytes,

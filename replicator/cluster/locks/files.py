@@ -52,7 +52,7 @@ class ClusterFiles:
     async def read_record(self, node: int) -> None:
         if not self._catalog.is_offline:
             with self._catalog.access.noticing_outage():
-                await self._catalog.read_inode(self._inodes.ino(node))
+                await self._catalog.read_inode(self._inodes.ino(node), recalls=True)
 
     async def is_newest(self, node: int) -> bool:
         if not self._inodes.is_unpublished(node):

@@ -24,6 +24,7 @@ from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.inode_writer import HolderChooser, InodeWriter, record_of
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listed_files import ListedFiles
+from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.name_reader import NameReader
 from replicator.cluster.names.offline.etcd_access import EtcdAccess, PeerListings
 from replicator.cluster.names.records import (
@@ -70,6 +71,7 @@ class ClusterCatalog:
         inodes: Inodes,
         local: LocalCatalog,
         holders: HolderChooser,
+        rights: LogRights,
         calls: PendingCalls,
         *,
         read_timeout_s: float,
@@ -90,7 +92,8 @@ class ClusterCatalog:
         self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers)
         self.change, self.go_offline = access.change, access.go_offline
 
-        self.reader = reader = NameReader(access, transactions, inodes, calls, cache_s)
+        self.note_append, self.logs_with_rights = rights.note_append, rights.logs
+        self.reader = reader = NameReader(access, transactions, inodes, rights, calls, cache_s)
         self.read_names, self.scan, self.refresh = reader.listed, reader.scan, reader.refresh
         self._scans = Scans(access, reader, inodes, calls)
         self.open_directory = self._scans.open_directory
@@ -141,6 +144,16 @@ class ClusterCatalog:
         if found is not None and request and not is_early:  # only that renews the kernel's entry
             self._listed.note_lookup(found.ino)
         return found
+
+    async def recall_logs(self, attr: Attr) -> None:
+        """Returns when etcd has all closed lines of the logs at or below an inode. Raises FsError EIO."""
+        recalls, number = self._transactions.recalls, self._inodes.ino(attr.ino)
+        if not self.is_offline:
+            with self.access.noticing_outage():
+                if stat.S_ISDIR(attr.mode):
+                    await recalls.recall_below(number)
+                else:
+                    await self.reader.read_inode(number, recalls=True)
 
     def is_unlisted(self, ino: int) -> bool:
         return self._cache.is_unlisted(self._inodes.ino(ino))

@@ -23,12 +23,14 @@ from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from fs.writers.journal import Journal
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
 from replicator.cluster.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
+from replicator.cluster.membership import Membership
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.cluster_catalog import ClusterCatalog
 from replicator.cluster.names.hard_mount import MayWait
 from replicator.cluster.names.inode_writer import HolderChooser
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
+from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.name_reader import CACHE_S
 from replicator.cluster.names.offline.etcd_access import PeerListings
 from replicator.cluster.names.offline.settling import Settler
@@ -90,6 +92,7 @@ class ClusterMetadata:
         self,
         etcd: Etcd,
         inodes: Inodes,
+        membership: Membership,
         holders: HolderChooser,
         fault: Fault = no_fault,
         calls: PendingCalls | None = None,
@@ -99,7 +102,6 @@ class ClusterMetadata:
         read_timeout_s: float = 60.0,
         cache_s: float = CACHE_S,
         peers: PeerListings | None = None,
-        has_lapsed: Callable[[float], bool] = lambda within_s: False,
         journal: Journal | None = None,
         may_wait: MayWait = None,
     ) -> None:
@@ -111,15 +113,19 @@ class ClusterMetadata:
         self.cache = inodes.cache
         self.inodes = inodes
         self.transactions = Transactions(
-            etcd, me.name, inodes.recover, fault, fresh=fresh, journal=journal, may_wait=may_wait
+            etcd, me, membership, inodes.recover, fault, fresh=fresh,
+            read_timeout_s=read_timeout_s, journal=journal, may_wait=may_wait,
+        )  # fmt: skip
+        self.rights = LogRights(
+            self.transactions, inodes, membership, lambda: 0 if self.is_offline else self.settled_ns
         )
         self.namespace = Namespace(me, inodes.cache.remembered)
         self.settler = Settler(inodes, self.namespace, self.transactions)
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
-            self.transactions, self.namespace, inodes, local, holders,
+            self.transactions, self.namespace, inodes, local, holders, self.rights,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
-            peers=peers, has_lapsed=has_lapsed, import_names=import_names,
+            peers=peers, has_lapsed=membership.has_lapsed, import_names=import_names,
         )  # fmt: skip
         self._listings = self.catalog.access.listings
         self.trimmer = Trimmer(inodes, self._listings, self.transactions, self)

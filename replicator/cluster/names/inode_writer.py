@@ -20,7 +20,7 @@ from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.lost_lines import REFUSED_EDIT, TWO_EDITORS
 from replicator.cluster.names.name_reader import NameReader
 from replicator.cluster.names.offline.etcd_access import EtcdAccess
-from replicator.cluster.names.origins import Origin, pack_origin
+from replicator.cluster.names.origins import RIGHT_BIT, Origin, pack_origin
 from replicator.cluster.names.records import (
     CONFLICT_MARK,
     EDIT_MARK,
@@ -354,7 +354,8 @@ class InodeWriter:
                 changed["target"] = self._log_mark(before, old) or mark
                 if old is not None:
                     origin = self._edits.origin_of(old, before, contents, is_edit=is_in_place)
-                    changed["rdev"] = pack_origin(origin, attr.version, old.version)
+                    right = RIGHT_BIT if old.right_holder == self._arena_number else 0
+                    changed["rdev"] = pack_origin(origin, attr.version, old.version) | right
             new = self._namespace.update(view, place, ino, change, now_ns)
             if is_written and new is not None:
                 view.attr = contents._replace(version=new.version)

@@ -5,6 +5,7 @@ Invariants:
   directory, and stat() after a listing (also replicator.cluster.names.scans), may be up to *cache_s* old.
 - A lookup reads the name and, in the same request, all directory names above it. If a directory has been replaced, the
   answer is the inode to which the path leads now.
+- A log to which this node has the right is not read. That of another node is recalled before a program sees it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
+from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.offline.etcd_access import DOUBT_WAIT_S, MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.records import (
     ROOT_PLACE,
@@ -52,9 +54,11 @@ class NameReader:
         access: EtcdAccess,
         transactions: Transactions,
         inodes: Inodes,
+        rights: LogRights,
         calls: PendingCalls,
         cache_s: float,
     ) -> None:
+        self._rights = rights
         self._access = access
         self._transactions = transactions
         self._inodes = inodes
@@ -108,7 +112,7 @@ class NameReader:
             if stat.S_ISDIR(found.mode):
                 if self._is_recent(self._read_s, self._inodes.ino(found.ino)):
                     return found
-            elif self._inodes.is_unpublished(found.ino):
+            elif self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino):
                 return found
         self._note_time(self.in_use_s, [directory], trio.current_time())
         if not self._access.is_offline:
@@ -121,14 +125,14 @@ class NameReader:
         return self._index.lookup(directory, name)
 
     async def _look_up_in_etcd(self, parent: int, place: Place, request: int) -> Attr | None:
-        if not await self._read(place[0], place):
+        if not await self._read(place[0], place, recalls=bool(request)):
             if self._calls.came_by_path(request, parent):
                 self._moved.add(place[0])
                 return await self._look_up_path(*place)
             # a process is in the directory, wherever that is now
             if not await self._locate(place[0]):
                 return None
-            await self._read(place[0], place)
+            await self._read(place[0], place, recalls=bool(request))
         if place in self._inodes.vacated:
             await self._read_keys([name_key(place)])
         return self._index.lookup(*place)
@@ -144,7 +148,7 @@ class NameReader:
             names.append(remembered[0][1])
         found: Attr | None = None
         for part in reversed(names):
-            await self._read(directory, (directory, part))
+            await self._read(directory, (directory, part), recalls=True)
             found = self._index.lookup(directory, part)
             if found is None:
                 return None
@@ -179,11 +183,16 @@ class NameReader:
         return False
 
     async def _read(
-        self, directory: InodeNumber, place: Place | None = None, *, lists: bool = False
+        self,
+        directory: InodeNumber,
+        place: Place | None = None,
+        *,
+        lists: bool = False,
+        recalls: bool = False,
     ) -> bool:
         """Reads a name, or all names of a directory (*lists*), and the path of the directory, in one request.
 
-        Returns False if the directory is not where it was.
+        Returns False if the directory is not where it was. *recalls*: a program needs the last lines of logs.
         """
         path = self._path_to(directory)
         if path is None:
@@ -224,24 +233,31 @@ class NameReader:
                 await let_others_run()
             part = [each.key for each in found[start : start + LEARNED_AT_ONCE]]
             names = [key for key in part if key.startswith(head) and not is_head(key)]
-            await self._read_details(names, described, now_s)
+            await self._read_details(names, described, now_s, recalls=recalls)
         return True
 
     async def _read_details(
-        self, names: list[bytes], described: list[InodeNumber], now_s: float
+        self, names: list[bytes], described: list[InodeNumber], now_s: float, *, recalls: bool
     ) -> None:
-        """Reads the times of directories, and the other names of hard-linked files.
+        """Reads the times of directories, the other names of hard-linked files, and the logs that it *recalls*.
 
         While etcd is unreachable, changes need these other names.
         """
-        inos, links = [], []
+        inos, links, logs = [], [], []
         keys: list[bytes] = []
-        for record in filter(None, map(self._cache.name, map(place_of, names))):
+        for key in names:
+            if (record := self._cache.name(place_of(key))) is None:
+                continue
             inos.append(record.ino)
             if record.is_dir and record.ino not in described:
                 keys += time_key(record.ino), sub_key(record.ino)
             elif record.links > 1 and not self._knows_names_of(record.ino):
                 links.append(record.ino)
+            elif recalls and record.right_holder not in (0, self._inodes.me.arena):
+                logs.append(record.ino)
+                keys.append(key)
+        if logs:
+            await self._transactions.recalls.recall(logs)
         await self._read_keys([*keys, *map(where_key, links)])
         places = {
             place for ino in links for place in (*self._cache.where(ino), *self._cache.places(ino))
@@ -262,7 +278,7 @@ class NameReader:
         keys += (name_key((ino, name)) for ino in directories)
         async for part in in_parts(keys, KEYS_PER_READ):
             await self._read_keys(part)
-            await self._read_details(list(part), [], now_s)
+            await self._read_details(list(part), [], now_s, recalls=True)
         return since_s + self._cache_s
 
     def _knows_names_of(self, ino: InodeNumber) -> bool:
@@ -277,12 +293,12 @@ class NameReader:
         if self._access.is_offline:
             return
         with self._access.noticing_outage():
-            if await self._read(directory, lists=True):
+            if await self._read(directory, lists=True, recalls=bool(request)):
                 return
             if self._calls.came_by_path(request, node):
                 raise FsError(errno.ESTALE)
             if await self._locate(directory):
-                await self._read(directory, lists=True)
+                await self._read(directory, lists=True, recalls=bool(request))
 
     async def refresh_listing(self, directory: InodeNumber) -> None:
         """Reads the names of a directory, to answer from them while etcd is unreachable. Raises EtcdError.
@@ -340,7 +356,11 @@ class NameReader:
     async def refresh(self, node: int) -> None:
         """Reads the attributes of an inode again if they are older than *cache_s*."""
         ino = self._inodes.ino(node)
-        if self._access.is_offline or self._is_recent(self._read_s, ino):
+        if (
+            self._access.is_offline
+            or self._is_recent(self._read_s, ino)
+            or self._rights.is_held(node)
+        ):
             return
         # a directory is remembered after it has lost its name here: it may have been moved
         is_known = self._index.attr(node) is not None or self._cache.remembered(ino) is not None
@@ -355,17 +375,25 @@ class NameReader:
         read_s = self._read_s.get(self._inodes.ino(node), float("-inf"))
         return max(0.0, read_s + self._cache_s - trio.current_time())
 
+    async def renew_path(self, ino: InodeNumber) -> None:
+        """Reads the directories above a file again if half of their time is over. Raises EtcdError."""
+        old_s = trio.current_time() - self._cache_s / 2
+        for directory, _ in self._cache.places(ino):
+            above = [ROOT_NUMBER, *(each for _, each in self._path_to(directory) or ())]
+            if any(self._read_s.get(each, old_s) <= old_s for each in above):
+                await self._read(directory)
+
     async def read_path(self, ino: InodeNumber) -> None:
         """Reads the record of an inode, and the directories above it. Raises EtcdError."""
         await self.read_inode(ino)
         for directory, _ in self._cache.places(ino):
             await self._locate(directory)
 
-    async def read_inode(self, ino: InodeNumber) -> None:
-        """Reads the record of an inode, wherever it is now. Raises EtcdError."""
+    async def read_inode(self, ino: InodeNumber, *, recalls: bool = False) -> None:
+        """Reads the record of an inode, wherever it is now. *recalls*: see `_read`. Raises EtcdError."""
         known = [ROOT_PLACE] if ino == ROOT_NUMBER else self._cache.places(ino)[:1]
         for place in known:
-            await self._read(place[0] or ROOT_NUMBER, place)
+            await self._read(place[0] or ROOT_NUMBER, place, recalls=recalls)
             record = self._cache.name(place)
             if record is not None and record.ino == ino:
                 return

@@ -14,6 +14,7 @@ import enum
 from replicator.cluster.names.versions import ARENA_BITS, arena_of
 
 _FLAG_BITS = 4
+RIGHT_BIT = 8  # beside the origin: the writer has the right to this log (replicator.cluster.names.log_rights)
 _PREDECESSOR_SHIFT = _FLAG_BITS + ARENA_BITS
 _PREDECESSOR_MASK = (1 << 32) - 1
 
@@ -36,7 +37,7 @@ def pack_origin(origin: Origin, version: int, predecessor: int) -> int:
 
 def unpack_origin(rdev: int, version: int) -> Origin:
     is_valid = arena_of(rdev >> _FLAG_BITS) == arena_of(version)
-    return Origin(rdev & (1 << _FLAG_BITS) - 1) if is_valid else Origin.NEW
+    return Origin(rdev & RIGHT_BIT - 1) if is_valid else Origin.NEW
 
 
 def has_predecessor(rdev: int, predecessor: int) -> bool:

@@ -6,6 +6,7 @@
     sub/<dir>/<ino>              a subdirectory; their number is part of the directory's link count
     copy/<ino>/<arena>           the version that this arena has, complete and verified
     inbox/<arena>/<ino>          Record of a file that this arena stores or is to store; links 0: deleted
+    _right/<dir>/<ino>           a log at any depth below the directory, to which a node may have the right
     object/<arena>/<ino>/<key>   StoredObjectRecord (cluster.schema); the arena is where that version was written
 
 Without the last part, the functions below return a head: the common beginning of all such keys.
@@ -28,7 +29,7 @@ import msgspec
 
 from fs.types import NO_INODE, Attr, InodeNumber
 from replicator.cluster.etcd import Kv
-from replicator.cluster.names.origins import Origin, has_predecessor, unpack_origin
+from replicator.cluster.names.origins import RIGHT_BIT, Origin, has_predecessor, unpack_origin
 from replicator.cluster.names.versions import arena_of
 from replicator.cluster.schema import decode as decode_record
 from replicator.cluster.schema import encode as encode
@@ -130,6 +131,11 @@ class Record(
     def origin(self) -> Origin:
         return unpack_origin(self.rdev, self.version) if self.is_file else Origin.NEW
 
+    @property
+    def right_holder(self) -> int:
+        """The arena that may have closed further lines of this log (replicator.cluster.names.log_rights); 0: none."""
+        return arena_of(self.version) if self.rdev & RIGHT_BIT and self.is_file else 0
+
     def follows(self, version: int) -> bool:
         """Returns whether these contents are known to have replaced *version*, with no others in between."""
         return bool(self.origin) and has_predecessor(self.rdev, version)
@@ -196,6 +202,10 @@ def copy_key(ino: InodeNumber, arena: int = 0) -> bytes:
 
 def inbox_key(arena: int, ino: InodeNumber = NO_INODE) -> bytes:
     return b"inbox/%016x/" % arena + (b"%016x" % int(ino) if ino else b"")
+
+
+def right_key(directory: InodeNumber, ino: InodeNumber = NO_INODE) -> bytes:
+    return b"_right/%016x/" % int(directory) + (b"%016x" % int(ino) if ino else b"")
 
 
 def object_key(version: int, ino: InodeNumber = NO_INODE, key: str = "") -> bytes:
@@ -274,6 +284,7 @@ class View:
     def __init__(self, get: Callable[[bytes], Known | None]) -> None:
         self._get = get
         self.read: dict[bytes, int] = {}  # must still have this revision
+        self._records: dict[bytes, Record] = {}  # those that were read
         self.present: set[bytes] = set()  # must exist
         self.empty: set[bytes] = set()  # heads of which no key may exist
         self.filled: set[bytes] = set()  # heads of which keys are known
@@ -301,6 +312,8 @@ class View:
         if known is None:
             raise Unknown([key])
         self.read[key] = known.revision
+        if isinstance(known.value, Record):
+            self._records[key] = known.value
         return known.value
 
     def name(self, place: Place) -> Record | None:
@@ -342,3 +355,21 @@ class View:
 
     def put(self, key: bytes, value: object) -> None:
         self.writes[key] = value
+
+    def disturbed_logs(self, arena: int) -> list[InodeNumber]:
+        """Returns the logs whose rights must end before the node with *arena* makes this change."""
+        logs = []
+        for key, old in self._records.items():
+            if old.right_holder and key in self.writes:
+                new = self.writes[key]
+                has_name = new is not None and (new.ino, new.links) == (old.ino, old.links)
+                # where its copies are does not matter to the holder
+                is_same = has_name and new == replace(old, holders=new.holders, writer=new.writer)
+                if not (is_same or (has_name and old.right_holder == arena)):
+                    logs.append(old.ino)
+        return logs
+
+    def moved_directories(self) -> list[InodeNumber]:
+        """Returns the directories that get another name. The rights to all logs below them must end first."""
+        directories = (old.ino for old in self._records.values() if old.is_dir)
+        return [ino for ino in directories if self.writes.get(where_key(ino))]

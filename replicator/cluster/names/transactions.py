@@ -7,6 +7,7 @@ Invariants:
   unchanged, and puts the attempt's name there. After a lost reply, the client reads the slot to see whether the
   transaction has committed.
 - A worker that was replaced changes nothing any more: each transaction requires the epoch of the worker that sent it.
+- A change that would disturb the right of a node to a log recalls it first (replicator.cluster.names.recalls).
 """
 
 from __future__ import annotations
@@ -36,10 +37,12 @@ from replicator.cluster.etcd import (
     Unavailable,
     below,
 )
+from replicator.cluster.membership import Membership
 from replicator.cluster.names.hard_mount import MayWait, until_answered
 from replicator.cluster.names.journal_rows import MAX_OPERATIONS, send_with_rows
-from replicator.cluster.names.records import Found, Known, Unknown, View, encode, is_head
-from replicator.cluster.schema import OpRecord, decode, epoch_key, ops_head
+from replicator.cluster.names.recalls import Recalls
+from replicator.cluster.names.records import Found, Known, Unknown, View, encode, is_head, right_key
+from replicator.cluster.schema import NodeId, OpRecord, decode, epoch_key, ops_head
 
 T = TypeVar("T")
 log = logging.getLogger("ckptfs.cluster")
@@ -70,8 +73,15 @@ class Learner(Protocol):
         ...
 
 
+class _Disturbs(Exception):
+    """The change in *view* must wait for the end of rights to logs."""
+
+    def __init__(self, view: View) -> None:
+        self.view = view
+
+
 class Transactions:
-    """Executes the changes of *node*. *fresh*: this is a new mount, to which the kernel resends no earlier requests.
+    """Executes the changes of *me*. *fresh*: this is a new mount, to which the kernel resends no earlier requests.
 
     *recover* is called with the versions of files that earlier workers have published last. Each change takes
     the new rows of *journal* along.
@@ -80,19 +90,24 @@ class Transactions:
     def __init__(
         self,
         etcd: Etcd,
-        node: str,
+        me: NodeId,
+        membership: Membership,
         recover: Callable[[list[OpRecord]], None],
         fault: Fault = no_fault,
         *,
         fresh: bool,
+        read_timeout_s: float,
         journal: Journal | None = None,
         may_wait: MayWait = None,
     ) -> None:
         self.may_wait = may_wait
         self._etcd = etcd
-        self._node = node
-        self._epoch_key = epoch_key(node)
-        self._ops = ops_head(node)
+        self.recalls = Recalls(
+            self.send, membership, may_wait or (lambda waited_s: waited_s < read_timeout_s)
+        )
+        self._node, self._arena = me
+        self._epoch_key = epoch_key(me.name)
+        self._ops = ops_head(me.name)
         self._recover = recover
         self._fault = fault
         self._fresh = fresh
@@ -235,6 +250,18 @@ class Transactions:
         *op*: the kernel's request. Raises FsError, EtcdError.
         """
         await self.require_claim()
+        while True:
+            try:
+                return await self._change(learner, decide, op, attempts)
+            except _Disturbs as change:  # without a slot: the holder needs one to publish its lines
+                await self.recalls.recall(change.view.disturbed_logs(self._arena))
+                for directory in change.view.moved_directories():
+                    await self.recalls.recall_below(directory)
+                learner.learn(await self.read(change.view.needed()))
+
+    async def _change(
+        self, learner: Learner, decide: Callable[[View], T], op: Op, attempts: int
+    ) -> T:
         async with self._free_slots:
             slot = self._slots.popleft()
             just_read: set[bytes] = set()
@@ -255,8 +282,13 @@ class Transactions:
                         learner.learn(await self.read(needed))
                         just_read = set(needed)
                         continue
+                    if view.disturbed_logs(self._arena):
+                        raise _Disturbs(view)
                     if not view.writes or await self._execute(learner, view, op, slot):
                         return result
+                    for directory in view.moved_directories():
+                        if await self.count(right_key(directory)):
+                            raise _Disturbs(view)
                     just_read.clear()
                     if attempt > 3:
                         await trio.sleep(random.uniform(0, PAUSE_S))
@@ -270,7 +302,7 @@ class Transactions:
             txn.require_revision(key, revision)
         for key in view.present - view.read.keys():
             txn.require_present(key)
-        for head in view.empty:
+        for head in (*view.empty, *map(right_key, view.moved_directories())):
             txn.require_absent(*below(head))
         for key, value in view.writes.items():
             if value is None:
