@@ -5,7 +5,7 @@ priority of threads would not do: one that starves may hold the GIL, and a user 
 
 Invariants:
 - A pause lasts at most PAUSE_S. The next one waits for as long as it has lasted, so transfers never starve.
-- Only files that grow fast cause one. So it ends when writers wait, for example for memory.
+- Only files that grow fast, or follow each other fast, cause one. So it ends when writers wait, for example for memory.
 - Only files that are named like a save cause one. A wrong guess costs only time.
 - Transfers that have begun continue. Small files and readers do not wait (replicator.replicas.peer_server).
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import functools
 import math
 import re
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ PAUSE_S = 3.0
 LOOK_S = 0.05
 GAP_S = 1.0  # between two pauses, at least: another node repeats its request sooner
 GROWTH_BYTES, QUIET_S = 2 << 20, 0.2  # a slower writer leaves most of its core to others
+CHUNKS, CHUNKS_S = 4, 1.0  # files of that size within this time, each too quick to be seen growing
 # Data sets end in .bin, .h5 or .npz too, so these need a word. safetensors first writes .tmpAb3xYz.
 _SAVE_NAME = re.compile(
     r"(?<![a-z])(?:checkpoint|ckpt|model|weights|params|variables|states?|optim(?:izer)?|scheduler"
@@ -79,7 +81,7 @@ class SavePause:
 
     def _is_paused(self) -> bool:
         now_s = trio.current_time()
-        if self._has_growing_file(now_s):
+        if self._has_growing_file(now_s) or self._writes_chunks():
             self._saving_s = now_s
         # one look may fall between two files of a save
         if now_s > self._saving_s + 1.5 * LOOK_S or self._has_spare_cores() or self._is_urgent():
@@ -90,6 +92,18 @@ class SavePause:
             return False
         self._paused_s = now_s
         return True
+
+    def _writes_chunks(self) -> bool:
+        """Returns whether a save goes on in many medium files, as with zarr."""
+        now_s, arena = time.monotonic(), self._open_files.arena
+        closed_s = [
+            closed_s
+            for ino, opened_s, closed_s in self._open_files.written
+            if closed_s > now_s - CHUNKS_S and closed_s < opened_s + 2 * LOOK_S
+            if arena.allocated_bytes(ino) >= GROWTH_BYTES
+            if any(map(is_named_like_save, self._paths.keys(ino)))
+        ]
+        return len(closed_s) >= CHUNKS and now_s < closed_s[-1] + QUIET_S
 
     def _has_growing_file(self, now_s: float) -> bool:
         before, self._files = self._files, {}

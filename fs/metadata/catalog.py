@@ -135,6 +135,10 @@ class SharedCatalog(Catalog, Protocol):
         """Like `set_attr` with a new version, but raises EditOvertaken instead of deciding a conflict."""
         ...
 
+    def has_right(self, node: int) -> bool:
+        """Returns whether a file is a log that no other node uses before it has told this one."""
+        ...
+
     def note_append(self, node: int) -> bool:
         """Notes the close of a log that was only appended to. Returns whether that may be published later."""
         ...

@@ -440,18 +440,20 @@ class Writing:
 
     # children with an inherited descriptor (heirs)
 
-    def note_opener(self, ino: int, process: int) -> None:
-        """Notes that a process (0: unknown) has opened a file for writing."""
+    def note_opener(self, ino: int, process: Callable[[], int]) -> None:
+        """Notes that a process has opened a file for writing. *process* finds its ID in /proc; 0: unknown."""
         openers = self._openers[ino].openers if ino in self._openers else set()
-        openers.add(process if len(openers) < MAX_OPENERS else UNKNOWN)
+        is_log = ino in self._open_files.logs and self._open_files.writer_flags(ino) & os.O_APPEND
+        # a log is never left to heirs
+        openers.add(UNKNOWN if is_log or len(openers) >= MAX_OPENERS else process())
         self._openers[ino] = _Openers(openers)
         self._open_files.end_inheritance(ino)
         self._opener_added.set()
 
-    def note_close(self, ino: int, process: int) -> None:
+    def note_close(self, ino: int, process: Callable[[], int]) -> None:
         """Notes that a process closes a writable descriptor. The release follows only the last close."""
         file = self._openers.get(ino)
-        if file is not None and process in file.openers:
+        if file is not None and file.openers != {UNKNOWN} and process() in file.openers:
             due_s = trio.current_time() + HEIR_POLL_S
             self._openers[ino] = _Openers(file.openers, 0, self._open_files.stamp(ino), due_s)
 
@@ -473,8 +475,7 @@ class Writing:
                     self._index.set_note(OPENERS_NOTE, note)
                     saved = note
             now_s = trio.current_time()
-            due = {ino: file for ino, file in self._openers.items() if file.due_s <= now_s}
-            if due := {ino: file for ino, file in due.items() if not self.is_closing(ino)}:
+            if due := {ino: file for ino, file in self._openers.items() if file.due_s <= now_s}:
                 try:
                     await self._examine(due)
                 except OSError as error:  # no descriptor is left

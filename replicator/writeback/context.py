@@ -121,6 +121,10 @@ class RemoteFiles(Protocol):
         """Returns the contents of a small file, or the end of a large one, which is not verified. Raises FsError."""
         ...
 
+    async def read_small(self, attrs: Sequence[Attr]) -> dict[Attr, bytes]:
+        """Returns the contents of small files, many for each request. `read` finds out why one is left out."""
+        ...
+
     def reader(self, attr: Attr) -> Callable[[int, int], bytes]:
         """Returns a function for threads that reads a range of a version; no bytes if that fails."""
         ...

@@ -122,7 +122,7 @@ class AtomicFiles:
         if is_record(key):
             self._tree.share(fd, _record_mode(meta))
         else:
-            is_kept = self._keep_acl(fd, key)
+            is_kept, revoked = self._inherit(fd, key, wanted.mode)
             permissions.set_owner(fd, wanted)
             mode = 0o600 if wanted.mode is None else wanted.mode
             if not is_kept:
@@ -130,26 +130,18 @@ class AtomicFiles:
             has_acl = read_acl(os.path.dirname(temporary), DEFAULT_ACL)
             if not (has_acl and permissions.is_from_umask(mode, is_directory=False)):
                 permissions.set_mode(fd, mode)
-            if revoked := self._revoked(key, wanted.mode):
+            if revoked:
                 permissions.set_mode(fd, os.fstat(fd).st_mode & ~revoked)
         return self._record(fd, key, meta, etag or secrets.token_hex(16))
 
-    def _revoked(self, key: str, mode: int | None) -> int:
+    def _inherit(self, fd: int, key: str, mode: int | None) -> tuple[bool, int]:
+        """Passes group and ACL of an overwritten file on. Returns whether the ACL is kept, and the revoked rights."""
+        is_kept, revoked = True, 0
         with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as old:
-            return self._attributes.revoked(old, key, mode)
-        return 0
-
-    def _keep_acl(self, fd: int, key: str) -> bool:
-        """Passes group and ACL of an overwritten file on. Returns False if that fails for the ACL."""
-        with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as old:
-            status = os.fstat(old)
-            is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.fstat(fd).st_uid
-            if is_own and status.st_gid == os.getegid() != os.fstat(fd).st_gid:
-                with if_permitted():  # in a container, set_owner takes any other group for this one
-                    os.fchown(fd, -1, status.st_gid)
-            if is_own and read_acl(old, ACCESS_ACL):
-                return permissions.copy_acls(old, fd)
-        return True
+            with contextlib.suppress(OSError):
+                is_kept = _keep_acl(old, fd)
+            revoked = self._attributes.revoked(old, key, mode)
+        return is_kept, revoked
 
     def _record(self, target: int | bytes, key: str, meta: Meta, etag: str) -> str:
         """Saves the attributes of a key's next file. Those of its present file stay valid. Returns *etag*."""
@@ -348,6 +340,15 @@ class AtomicFiles:
                 os.unlink(path)
                 self._attributes.forget(key, version_of(status))
                 self._directories.prune(path, key)
+
+
+def _keep_acl(old: int, fd: int) -> bool:
+    status = os.fstat(old)
+    is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.fstat(fd).st_uid
+    if is_own and status.st_gid == os.getegid() != os.fstat(fd).st_gid:
+        with if_permitted():  # in a container, set_owner takes any other group for this one
+            os.fchown(fd, -1, status.st_gid)
+    return not (is_own and read_acl(old, ACCESS_ACL)) or permissions.copy_acls(old, fd)
 
 
 def _link(temporary: bytes, path: bytes) -> bool:

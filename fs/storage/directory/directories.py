@@ -256,7 +256,8 @@ class Directories:
             if not is_record(key):
                 self.make_staging(key, path)
                 stack.callback(_try, os.rmdir, path)
-                path = stack.enter_context(self._tree.entry(f"{HIDDEN}/tmp/{name}/{name}"))
+                fd = stack.enter_context(descriptor(path, os.O_PATH | os.O_DIRECTORY))
+                path = path_of(fd) + name.encode()
             stack.callback(_try, os.unlink, path)
             yield path
 

@@ -101,9 +101,10 @@ class Tree:
 
         *make* creates the missing directories. Without it, one of `MISSING` is raised.
         """
-        fd = os.open(self.root, os.O_PATH | os.O_DIRECTORY)
+        keys = list(prefixes_above(prefix))
+        fd = self._open_top(keys)
         try:
-            for key in prefixes_above(prefix):
+            for key in keys:
                 parent_fd, fd = fd, _enter(fd, key, make)
                 os.close(parent_fd)
             yield path_of(fd)
@@ -114,6 +115,15 @@ class Tree:
             raise
         finally:
             os.close(fd)
+
+    def _open_top(self, keys: list[str]) -> int:
+        """Opens the first of *keys* in one call, and removes it from them. If that fails, opens the root."""
+        if keys:
+            with contextlib.suppress(OSError):
+                fd = os.open(self.root + b"/" + last_name(keys[0]), _STEP)
+                del keys[0]
+                return fd
+        return os.open(self.root, os.O_PATH | os.O_DIRECTORY)
 
     @contextlib.contextmanager
     def entry(self, key: str, make: Make | None = None) -> Iterator[bytes]:

@@ -22,10 +22,11 @@ import logging
 import os
 import re
 import time
+from datetime import datetime
 from email.utils import parsedate_to_datetime
 from html import escape
 from http.client import HTTPException
-from typing import Any
+from typing import Any, cast
 
 import botocore.auth
 import botocore.credentials
@@ -35,6 +36,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.httpsession import get_cert_path
 from botocore.parsers import ResponseParserError
+from botocore.utils import parse_timestamp
 from urllib3.exceptions import HTTPError
 
 from fs.storage.base import (
@@ -95,6 +97,14 @@ def content_range(header: str | None, content_length: int | None) -> tuple[int, 
     length = last - first + 1
     # -1 if the two headers contradict each other
     return first, length if content_length in (None, length) else -1
+
+
+def parse_time(value: str | float) -> datetime:
+    """Parses a time in an answer. botocore alone needs more for that than for the rest of a listing."""
+    if isinstance(value, str) and value.endswith("Z"):
+        with contextlib.suppress(ValueError):
+            return datetime.fromisoformat(value)
+    return cast(datetime, parse_timestamp(value))
 
 
 def clean_xml(body: bytes) -> bytes:
@@ -444,6 +454,8 @@ def _session(options: S3Options) -> Any:
     """Creates a session. All sessions share the description of the S3 API, which is megabytes of JSON."""
     session = botocore.session.Session()
     session.register_component("data_loader", _loader(session.get_config_variable("data_path")))
+    parsers = session.get_component("response_parser_factory")
+    parsers.set_parser_defaults(timestamp_parser=parse_time)
     for name, value in ("profile", options.profile), ("region", options.region):
         if value:
             session.set_config_variable(name, value)

@@ -41,7 +41,8 @@ log = logging.getLogger("ckptfs.cluster")
 
 NOTE = "log_right/"
 KEEP_S = 5.0  # two appends within this time earn the right, and this long without one ends it
-REST_S = 1.0  # without new rights after a recall, so that the other node gets its turn
+# No new right follows a recall at once, so that the other node gets its turn. After a slow one, it polls less often.
+MIN_REST_S, REST_FACTOR = 0.1, 4
 REVIEW_S = 0.25
 MAX_RIGHTS, MAX_DEPTH = 256, 32
 
@@ -69,6 +70,7 @@ class _Right:
     directories: list[InodeNumber] = field(default_factory=list)
     term: tuple[int, int] | None = None
     used_s: float = -math.inf
+    recalled_s: float = math.inf
     is_ending: bool = False
 
 
@@ -173,8 +175,7 @@ class LogRights:
                 # after a restore, etcd can have a mark that this node does not know
                 number = InodeNumber(decode(int, key, value))
                 right = self._rights.setdefault(number, _Right(self._inodes.node(number), number))
-                right.is_ending = True
-                self._rests_until_s = max(self._rests_until_s, trio.current_time() + REST_S)
+                right.is_ending, right.recalled_s = True, min(right.recalled_s, trio.current_time())
                 self._has_work.set()
 
     async def _review_all(self, closes: LateCloses) -> None:
@@ -256,3 +257,6 @@ class LogRights:
             with self._index.transaction():
                 self._index.db.execute("DELETE FROM note WHERE key=?", (f"{NOTE}{right.number}",))
             del self._rights[right.number]
+        if (now_s := trio.current_time()) >= right.recalled_s:
+            rest_s = min(KEEP_S, max(MIN_REST_S, REST_FACTOR * (now_s - right.recalled_s)))
+            self._rests_until_s = max(self._rests_until_s, now_s + rest_s)

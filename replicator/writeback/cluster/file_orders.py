@@ -36,7 +36,7 @@ NODE_BYTES_S = 10**9  # a guess of the time before which a poll finds no result
 MIN_PAUSE_S = 0.05  # with many nodes
 PAUSE_PER_ORDER_S, MAX_BUSY_PAUSE_S = 0.01, 0.1
 MAX_PAUSE_S = 1.0  # with few nodes
-DELAY_SHARE = 0.05  # of the time that an order has taken, by which its result may be late
+DELAY_SHARE = 0.02  # of the time that an order has taken, by which its result may be late
 ORDER_BYTES = MAX_COMMAND_BYTES - 9 * MAX_ORDERS - 512  # in one poll, beside the ids and the sender
 
 

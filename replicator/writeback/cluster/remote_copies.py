@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import cast
 
@@ -20,13 +21,14 @@ from fs.storage.base import TEMPORARY, ObjectMissing, StoreError, TransferDamage
 from fs.storage.checksums import Digests, digest
 from fs.storage.object_metadata import metadata_of
 from fs.storage.ownership import OwnedStore
-from fs.threads import run_in_thread
+from fs.threads import for_each, in_parts, in_slices, run_in_thread
 from fs.types import Attr
 from replicator.cluster.etcd import EtcdError
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.versions import arena_of
 from replicator.cluster.transport.messages import (
+    MAX_SMALL_FILES,
     SMALL_FILE_BYTES,
     Description,
     FileOrder,
@@ -211,6 +213,28 @@ class RemoteCopies:
         except StoreError as error:
             raise FsError(errno.EIO, str(error)) from None
         return bytes(buffer)
+
+    async def read_small(self, attrs: Sequence[Attr]) -> dict[Attr, bytes]:
+        by_node: defaultdict[str, list[tuple[Attr, PeerKey]]] = defaultdict(list)
+        async for attr in in_slices(attrs):
+            if attr.size <= SMALL_FILE_BYTES and (found := self._find(attr.ino, attr.version)):
+                key = PeerKey.parse(found.key)
+                by_node[key.node].append((attr, key))
+        contents: dict[Attr, bytes] = {}
+
+        async def fetch(node: str) -> None:
+            with contextlib.suppress(StoreError):
+                async for files in in_parts(by_node[node], MAX_SMALL_FILES):
+                    wanted = [(key.ino, key.version) for _, key in files]
+                    sent = await run_in_thread(
+                        self._peers.fetch_small, node, wanted, limiter=self._caller.limiter
+                    )
+                    for (attr, _), data in zip(files, sent, strict=True):
+                        if data is not None and len(data) == attr.size:
+                            contents[attr] = data
+
+        await for_each(by_node, fetch, int(self._caller.limiter.total_tokens))
+        return contents
 
     def reader(self, attr: Attr) -> Callable[[int, int], bytes]:
         copies = list(self._copies(attr.ino, attr.version))

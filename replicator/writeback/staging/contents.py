@@ -55,6 +55,7 @@ class CutContents:
         self._objects = self.transfer.objects
         self._texts: set[str] = set()  # files of other nodes that were read as pointers
         self._small: dict[str, bytes] = {}
+        self._fetched: dict[Attr, bytes] = {}  # small files of other nodes
         self._new_lines: dict[tuple[str, int], tuple[NewLines, Digests]] = {}
 
     async def open(self, changes: dict[str, Difference]) -> Held:
@@ -170,6 +171,7 @@ class CutContents:
             and stat.S_ISREG(found.new.attr.mode)
             and may_point(found.key, found.new.attr.size)
         ]
+        await self._fetch([found.new.attr for found in unknown if found.new])
         await for_each(unknown, read, self.transfer.sizes.uploads)
         return lost
 
@@ -185,8 +187,20 @@ class CutContents:
                 lost[key] = BEING_WRITTEN
 
         if len(files) <= MAX_READ and sum(attr.size for attr in files.values()) <= MAX_READ_BYTES:
+            await self._fetch([attr for key, attr in files.items() if key not in self.pins])
             await for_each(files, read, int(self.transfer.caller.limiter.total_tokens))
         return lost
+
+    async def _fetch(self, attrs: list[Attr]) -> None:
+        """Gets small files from other nodes with few requests, as far as there is room for them."""
+        room_bytes = MAX_READ_BYTES - sum(map(len, self._fetched.values()))
+        wanted = []
+        for attr in attrs[: max(0, MAX_READ - len(self._fetched))]:
+            if 0 < attr.size <= room_bytes and not attr.cached and attr not in self._fetched:
+                wanted.append(attr)
+                room_bytes -= attr.size
+        if len(wanted) > 1 and self.transfer.remote is not None:
+            self._fetched |= await self.transfer.remote.read_small(wanted)
 
     def has_read(self, key: str) -> bool:
         return key in self._small
@@ -206,7 +220,7 @@ class CutContents:
             elif (copy := self._objects.copy_of(attr)) is not None:
                 data = await self._read_object(key, copy, attr.size)
             elif transfer.remote is not None:
-                data = await transfer.remote.read(attr)
+                data = self._fetched.get(attr) or await transfer.remote.read(attr)
             else:
                 raise CutOutdated
         except (FsError, StoreError, FileNotFoundError) as error:  # rows outlive deleted contents

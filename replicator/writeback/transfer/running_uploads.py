@@ -24,6 +24,7 @@ from replicator.writeback.transfer.multipart import MultipartUpload, unless_refu
 # Another node reports only at a poll, so it needs enough short files for the time between two.
 SHORT_BYTES, SHORT_AT_ONCE = 64 << 20, 16
 _Work = Callable[[], Awaitable[None]]
+_Queue = tuple[str, bool]  # a node, and whether the files are short
 
 
 class RunningUploads:
@@ -118,18 +119,20 @@ class NodeQueues:
     def __init__(self, nursery: trio.Nursery, at_once: int) -> None:
         self._nursery = nursery
         self._at_once = at_once
-        self._waiting: defaultdict[str, deque[_Work]] = defaultdict(deque)
-        self._running: Counter[str] = Counter()
+        # Short and long files have their own queues. Otherwise no long one would begin before the link is idle.
+        self._waiting: defaultdict[_Queue, deque[_Work]] = defaultdict(deque)
+        self._running: Counter[_Queue] = Counter()
 
     def add(self, node: str, size_bytes: int, upload: _Work) -> None:
         """Queues an upload for a node; "" is this one."""
-        at_once = SHORT_AT_ONCE if node and size_bytes <= SHORT_BYTES else self._at_once
-        self._waiting[node].append(upload)
-        if self._running[node] < at_once:
-            self._running[node] += 1
-            self._nursery.start_soon(self._work, node)
+        is_short = bool(node) and size_bytes <= SHORT_BYTES
+        queue = node, is_short
+        self._waiting[queue].append(upload)
+        if self._running[queue] < (SHORT_AT_ONCE if is_short else self._at_once):
+            self._running[queue] += 1
+            self._nursery.start_soon(self._work, queue)
 
-    async def _work(self, node: str) -> None:
-        while self._waiting[node]:
-            await self._waiting[node].popleft()()
-        self._running[node] -= 1
+    async def _work(self, queue: _Queue) -> None:
+        while self._waiting[queue]:
+            await self._waiting[queue].popleft()()
+        self._running[queue] -= 1
