@@ -174,6 +174,10 @@ class SharedCatalog(Catalog, Protocol):
         """Checks a directory that is being opened, like `open_file`. *request*: the kernel's number."""
         ...
 
+    def directory_to_change(self, parent: int) -> object:
+        """Checks a directory that is to get a new name. Raises FsError ESTALE if the path leads elsewhere now."""
+        ...
+
     def is_unlisted(self, ino: int) -> bool:
         """Returns whether the store may have names in a directory that no node has imported."""
         ...

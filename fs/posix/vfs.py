@@ -478,6 +478,8 @@ class Vfs:
     def _new_attr(self, parent: int, mode: int, op: Op, rdev: int = 0, size: int = 0) -> Attr:
         directory = self.index.current_attr(parent)
         if directory is None or directory.nlink == 0:
+            if self.shared is not None:
+                self.shared.directory_to_change(parent)  # another one may have its name by now
             raise not_found("the directory has been removed")
         gid = op.gid
         if directory.mode & stat.S_ISGID:

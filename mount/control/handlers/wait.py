@@ -7,6 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import math
 import stat
 from collections.abc import Awaitable, Callable
@@ -16,6 +17,7 @@ import trio
 
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.records import too_many_files
+from fs.errors import FsError
 from fs.threads import in_slices
 from fs.types import ROOT_INO, Attr
 from mount.node.commands.job import Job
@@ -60,8 +62,7 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
     reason = "etcd, the store or the elected node has not answered in time"
     answer = _unconfirmed(request, reason)
     with trio.move_on_after(max(_timeout_s(request) + OVERTIME_S, MIN_WAIT_S)):
-        if node.cluster is not None:
-            await node.cluster.catalog.recall_logs((await walk(node.vfs, request.path))[0])
+        await _recall_logs(node, request.path)
         answer = await _after_other_writers(node, wait, request, job)
         if answer.timed_out or answer.unsaved:
             return answer
@@ -75,6 +76,15 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
             )
             await wait(node, msgspec.structs.replace(request, timeout_s=left_s), job)
     return answer
+
+
+async def _recall_logs(node: Node, path: bytes) -> None:
+    """Waits until all nodes have published the closed lines of the logs at or below a path."""
+    while node.cluster is not None:
+        attr, _ = await walk(node.vfs, path)
+        with contextlib.suppress(FsError):  # a system call would give up
+            return await node.cluster.catalog.recall_logs(attr)
+        await trio.sleep(POLL_S)
 
 
 async def await_news_of_deaths(node: Node) -> None:

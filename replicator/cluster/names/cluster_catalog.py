@@ -102,6 +102,7 @@ class ClusterCatalog:
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
         self.refresh_listing, self.valid_s = reader.refresh_listing, reader.valid_s
+        self.directory_to_change = reader.directory_to_change
 
         self._listed = listed = ListedFiles(access, reader, inodes, calls, cache_s)
         self.note_listing, self.open_file = listed.note_listing, listed.open_file

@@ -31,6 +31,7 @@ from tests.support.virtual.network import LINKS, Host, Network
 from tests.support.virtual.processes import Killed, Worker, run_sync
 
 ROOT = Op(0, 0)
+OF_KERNEL = 1  # the number of a request; the worker's own lookups have none
 LARGE_BYTES = (
     128 << 10
 )  # larger files are uploaded in parts by the nodes that have them, as checkpoints are
@@ -186,7 +187,7 @@ class Node:
         for name in filter(None, path.split("/")):
             if not stat.S_ISDIR(attr.mode):
                 raise NotADirectoryError(errno.ENOTDIR, path)
-            attr = await self._vfs.lookup(attr.ino, name.encode())
+            attr = await self._vfs.lookup(attr.ino, name.encode(), OF_KERNEL)
             if attr is None:
                 raise FileNotFoundError(errno.ENOENT, path)
         return attr
@@ -220,7 +221,7 @@ class Node:
 
         async def open_or_create() -> int:
             place, all_flags = await self._place(path), os.O_WRONLY | os.O_CREAT | flags
-            if (attr := await self._vfs.lookup(*place)) is not None:
+            if (attr := await self._vfs.lookup(*place, OF_KERNEL)) is not None:
                 return await self._vfs.open(attr.ino, all_flags, op)
             return (await self._vfs.create(*place, 0o644, all_flags, op))[0]
 
@@ -274,7 +275,7 @@ class Node:
         async def names() -> list[str]:
             catalog, ino = self._vfs.catalog, (await self._find(path)).ino
             if catalog.is_shared:
-                await catalog.open_directory(ino)
+                await catalog.open_directory(ino, OF_KERNEL)
             entries = []
             while page := await catalog.entries(ino, entries[-1].cookie if entries else 0, 1 << 20):
                 entries += page
