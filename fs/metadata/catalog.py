@@ -135,8 +135,8 @@ class SharedCatalog(Catalog, Protocol):
         """Like `set_attr` with a new version, but raises EditOvertaken instead of deciding a conflict."""
         ...
 
-    def has_right(self, node: int) -> bool:
-        """Returns whether a file is a log that no other node uses before it has told this one."""
+    def unchanged_s(self, node: int) -> float:
+        """Returns for how long no other node can move an inode, nor change it if it is a file. Usually 0."""
         ...
 
     def note_append(self, node: int) -> bool:

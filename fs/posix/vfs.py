@@ -692,7 +692,7 @@ class Vfs:
                 await self.writing.publish_closed()
             await self.arena.wait_before_open(flags)
         attr = self._attr_with_contents(ino)
-        if self._copies is not None and not flags & os.O_TRUNC:
+        if self._copies is not None and not flags & os.O_TRUNC and not self.writing.keeps_open(ino):
             await self._copies.check_contents(attr, flags)
             if self.shared is None and self.arena.disk is not None:
                 attr = self._attr_with_contents(ino)
@@ -768,7 +768,8 @@ class Vfs:
         """
         if self._cache is not None:
             try:
-                await self._cache.admission.make_room_for_writer(ino)
+                if not self.writing.keeps_open(ino):
+                    await self._cache.admission.make_room_for_writer(ino)
                 if self.open_files.writer_flags(ino) & os.O_DSYNC:  # its writes send no request
                     await self._written.note_synced(ino)
             except Exception:

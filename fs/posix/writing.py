@@ -284,6 +284,10 @@ class Writing:
             self._closed_logs.add(ino)
             self._open_files.note_open(ino, os.O_WRONLY | os.O_APPEND)
 
+    def keeps_open(self, ino: int) -> bool:
+        """Returns whether a file is such a log. Its next open then needs no new checks."""
+        return ino in self._closed_logs
+
     async def publish_closed(self) -> None:
         """Publishes such logs, so that no later change passes their lines. Waits for at most `CATCH_UP_S`."""
         if self._closed_logs or self._publishing_logs:

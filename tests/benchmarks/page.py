@@ -16,6 +16,8 @@ SHOWN = {
     "job_costs": "",
     "node": "",
     "ranks_limited": _NO_CPU,
+    "small_calls": "",
+    "zarr": _NO_CPU,
 }
 HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "0.6.0", "ratio", "no huge pages"
 HEADLINE = """\

@@ -85,6 +85,9 @@ PARTS = {
         f"{_RANKS} --store-mb-s 100 --also 'without root'", _TINY_RACE, limit_s=900
     ),
     "zarr": Part(f"{_RACE} --workload zarr --mib 64", _TINY_RACE, limit_s=600),
+    "small_calls": Part(
+        "python -m tests.benchmarks.small_calls", "--files 9 --rounds 1", limit_s=600
+    ),
     "race": Part(f"{_RACE} --mib 256 --files 300", _TINY_RACE, limit_s=1200),
     "kill": Part(_KILL, _TINY_RACE, limit_s=600),
     "kill_limited": Part(f"{_KILL} --store-mb-s 100", _TINY_RACE, limit_s=600),

@@ -83,7 +83,8 @@ async def _recall_logs(node: Node, path: bytes) -> None:
     while node.cluster is not None:
         attr, _ = await walk(node.vfs, path)
         with contextlib.suppress(FsError):  # a system call would give up
-            return await node.cluster.catalog.recall_logs(attr)
+            await node.cluster.catalog.recall_logs(attr)
+            return
         await trio.sleep(POLL_S)
 
 

@@ -92,7 +92,7 @@ class ClusterCatalog:
         self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers)
         self.change, self.go_offline = access.change, access.go_offline
 
-        self.has_right = rights.is_held
+        self.unchanged_s = rights.unchanged_s
         self.note_append, self.logs_with_rights = rights.note_append, rights.logs
         self.reader = reader = NameReader(access, transactions, inodes, rights, calls, cache_s)
         self.read_names, self.scan, self.refresh = reader.listed, reader.scan, reader.refresh

@@ -7,7 +7,8 @@ recalls it before it shows the log to a program, changes it, or moves such a dir
 
 Invariants:
 - A node uses a right only after etcd has the mark, and only under the lease with which it got it.
-- It removes the mark only after it has stopped using the right, and has published all closes.
+- It removes the mark only after it has stopped using the right, has published all closes, and the kernel's cache of the
+  path has expired.
 - The index has a note of each right that etcd may have, so the next worker gives it up.
 - No right exists beside a node of a release that does not recall them.
 """
@@ -44,6 +45,8 @@ KEEP_S = 5.0  # two appends within this time earn the right, and this long witho
 # No new right follows a recall at once, so that the other node gets its turn. After a slow one, it polls less often.
 MIN_REST_S, REST_FACTOR = 0.1, 4
 REVIEW_S = 0.25
+# The kernel may cache the path of such a log for the appends of one step. It rounds that up to its clock's tick.
+KERNEL_S, TICK_S = 0.02, 0.01
 MAX_RIGHTS, MAX_DEPTH = 256, 32
 
 
@@ -93,6 +96,7 @@ class LogRights:
         self._settled_ns = settled_ns
         self._rights: dict[InodeNumber, _Right] = {}
         self._rests_until_s = -math.inf
+        self._cached_until_s = -math.inf  # by the kernel
         self._has_work = trio.Event()
         notes = self._index.db.execute("SELECT value FROM note WHERE key GLOB ?", (NOTE + "*",))
         for (value,) in notes:
@@ -107,6 +111,19 @@ class LogRights:
         """Returns whether this node can use the right to a log now."""
         right = self._rights.get(self._inodes.ino(node)) if self._rights else None
         return right is not None and right.node == node and self._is_usable(right)
+
+    def unchanged_s(self, node: int) -> float:
+        """Returns how long the kernel may cache the name of a log with a right, or of a directory above one."""
+        number = self._inodes.ino(node) if self._rights else None
+        rights = (
+            each
+            for each in self._rights.values()
+            if each.node == node or number in each.directories
+        )
+        if not any(map(self._is_usable, rights)):
+            return 0.0
+        self._cached_until_s = trio.current_time() + KERNEL_S + TICK_S
+        return KERNEL_S
 
     def is_held_elsewhere(self, node: int) -> bool:
         """Returns whether another node may have closed lines of a log that this one does not know."""
@@ -249,6 +266,7 @@ class LogRights:
 
     async def _give_up(self, right: _Right) -> None:
         recalls = self._transactions.recalls
+        await trio.sleep_until(self._cached_until_s)
         while (marked := await recalls.find_mark(right.number)) is not None:
             is_own = marked.record.right_holder == self._arena
             if not is_own or await recalls.remove_mark(marked, right.directories):
