@@ -521,9 +521,10 @@ class PeerServer:
                 self._pieces[link] = math.ceil(PIECES_S / max(each_s, PIECES_S / MAX_PIECES))
             offset += piece
             self._count_sent(ino, piece)
-            if is_urgent and count >= COPY_BYTES:
+            if is_urgent:
                 rest_bytes = arena.fstat(fd).st_size - self.sent_bytes_of(ino)
-                self._priority.note_request(ino, piece, expects_more=rest_bytes >= COPY_BYTES)
+                expects_more = min(count, rest_bytes) >= COPY_BYTES
+                self._priority.note_request(ino, piece, expects_more=expects_more)
 
     @contextlib.contextmanager
     def _while_member(self, node: str) -> Iterator[None]:

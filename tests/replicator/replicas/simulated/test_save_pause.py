@@ -1,5 +1,7 @@
 """Transfers wait while a save needs the cores of its node, but not for long, and not if anybody waits for them."""
 
+import itertools
+
 import pytest
 import trio
 
@@ -144,3 +146,45 @@ def test_uploads_of_a_single_node_wait_only_if_that_helps(cause):
 
     rules = [{"path": "**", "fsync": "durable"}] if cause == "fsync" else []
     run(story, has_store=True, rules=rules)
+
+
+async def save_chunks(node, directory, task_status=trio.TASK_STATUS_IGNORED):
+    """Saves like zarr, until it is cancelled. Each chunk comes with a temporary file that is deleted."""
+    with trio.CancelScope() as scope:
+        for number in itertools.count():
+            await node.write(f"{directory}/{number}", DATA)
+            await node.write(f"{directory}/zarr.{number:032x}.partial", b"{}")
+            await node.remove(f"{directory}/zarr.{number:032x}.partial")
+            if number == 5:
+                task_status.started(scope)
+            await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize(
+    ("directory", "has_spare_cores", "is_paused"),
+    [("run/step_2", False, True), ("run/step_2", True, False), ("data/tiles", False, False)],
+)
+def test_a_save_in_many_chunks_pauses_transfers_too(directory, has_spare_cores, is_paused):
+    async def story(cluster):
+        _, node = await two_nodes(cluster)
+        cluster.has_spare_cores = has_spare_cores
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
+        saving = await cluster.nursery.start(save_chunks, node, directory)
+        await trio.sleep(SOON_S)
+        assert await is_hashed(node, f"{directory}/5") != is_paused
+        saving.cancel()
+        assert await gets_replica(node, f"{directory}/5", 1)
+
+    run(story)
+
+
+def test_chunks_are_uploaded_while_their_save_goes_on():
+    async def story(cluster):
+        _, node = await two_nodes(cluster)
+        cluster.has_spare_cores = True
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
+        await cluster.nursery.start(save_chunks, node, "run/step_2")
+        await trio.sleep(SOON_S)
+        assert len(cluster.store.begun_keys("run/step_2/")) > 10
+
+    run(story, has_store=True)
