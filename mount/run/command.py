@@ -110,7 +110,8 @@ def run(
     Slurm, Kubeflow, torchrun, SkyPilot and mpirun, the nodes meet in the store and form one. The tasks of srun or
     mpirun on a node share its mount. Signals go to COMMAND.
     Files that are not uploaded, because of a rule or without --durable, are erased at the end. With
-    --commit meta.json, a save counts only once COMMAND has written that file.
+    --commit meta.json, COMMAND ends each save with that file, and a save without it is undone if COMMAND dies
+    (docs/how-it-works.md has the exceptions).
 
     Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM, unless the message says that
     another program has deleted them.

@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.kinds import BESIDE_SAVES, LOG, WEIGHTS, kind_of
-from fs.checkpoints.names import is_temporary
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
@@ -393,9 +392,7 @@ class Differences:
             self._report(ino, attr, keys, stored)
         for key in {*keys, *stored, *self._keys_of.get(ino, ())}:
             now = attr if key in keys else self._find(key)
-            # zarr deletes step_2/zarr.5f3a.partial while it saves
-            is_scratch = key not in stored and is_temporary(key.rpartition("/")[2])
-            if now is None and (attr is None or not attr.nlink) and not is_scratch:
+            if now is None and (attr is None or not attr.nlink):
                 self._note_removal(key, since_ns if key in stored else time.time_ns())
             old = stored.get(key) or self._objects.get(key)
             differs |= self._compare(key, old, now, since_ns, bool(forced))

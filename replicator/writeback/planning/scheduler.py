@@ -260,11 +260,16 @@ class Schedule:
 
     def decide(self, found: Difference, now_ns: int) -> UploadDecision:
         """Decides whether a difference is uploaded now."""
-        numbered, group = self.place(found.key)
+        _, group = self.place(found.key)
         if now_ns - self.differences.removed_at_ns.get(found.group, 0) < REMOVAL_NS and (
             group is not None and not found.forced and self._paths.find(group.entry) is not None
         ):
             return BEING_REMOVED
+        return self.decide_by_rules(found, now_ns)
+
+    def decide_by_rules(self, found: Difference, now_ns: int) -> UploadDecision:
+        """Like `decide`, also if its checkpoint has just lost a file. zarr deletes temporary ones while it saves."""
+        numbered, group = self.place(found.key)
         if found.new is None:
             return self._decide_deletion(found, now_ns)
         override = self.overrides.of(found.new.attr.ino)

@@ -240,7 +240,9 @@ class Parts:
         write = self.schedule.book.writers.last_write(number)
         if write is not None and write.is_open and write.size:
             return  # the death of its writer has closed it, so a recovery may move it
-        is_due = self.schedule.decide(found, transfer.now_ns()).action is UploadAction.UPLOAD
+        is_due = (
+            self.schedule.decide_by_rules(found, transfer.now_ns()).action is UploadAction.UPLOAD
+        )
         if not is_due or transfer.caller.refusal(key) or contents.pin(key, found.new.attr):
             return
         pin = self._pins.pop(key, None)
