@@ -180,11 +180,15 @@ def test_a_save_in_many_chunks_pauses_transfers_too(directory, has_spare_cores, 
 
 def test_chunks_are_uploaded_while_their_save_goes_on():
     async def story(cluster):
-        _, node = await two_nodes(cluster)
+        node, _ = await two_nodes(cluster)
         cluster.has_spare_cores = True
         cluster.nursery.start_soon(cluster.keep_timers_exact)
-        await cluster.nursery.start(save_chunks, node, "run/step_2")
-        await trio.sleep(SOON_S)
-        assert len(cluster.store.begun_keys("run/step_2/")) > 10
+        for number in range(20):
+            await node.write(f"run/step_2/zarr.{number:032x}.partial", b"{}")
+            await node.write(f"run/step_2/{number}", DATA)
+            await trio.sleep(0.2)
+            await node.remove(f"run/step_2/zarr.{number:032x}.partial")
+        stored = {found.key for found in cluster.store.list("run/step_2/").objects}
+        assert len(stored | cluster.store.begun_keys("run/step_2/").keys()) > 15
 
     run(story, has_store=True)
