@@ -150,8 +150,10 @@ class Writing:
             }
         unions = set() if self._merges is None else self._merges.unions()
         self._vfs.changes.left |= unions
-        if self._merges is not None:
-            outside = outside | self._merges.logs_with_rights()
+        logs = set() if self._merges is None else self._merges.logs_with_rights()
+        for ino in filter(open_files.has_writers, logs):
+            self.note_closed_log(ino)  # the release of the other descriptors may be hours away
+        outside = outside | logs
         for ino in outside | unions:
             open_files.note_open(ino, os.O_RDONLY)  # so it is never evicted
             open_files.outside.add(ino)
@@ -208,11 +210,8 @@ class Writing:
     async def release(self, fh: int) -> None:
         """Ends one open, after all its descriptors are closed. A mapping that remains takes its place."""
         ino, open_files = fh & FH_INO_MASK, self._open_files
-        if (
-            fh & FH_WRITABLE
-            and ino not in self._vfs.locked_by_writer
-            and ino not in self._closed_logs
-        ):
+        is_published_later = ino in self._vfs.locked_by_writer or ino in self._closed_logs
+        if fh & FH_WRITABLE and (ino in self._publishing_logs or not is_published_later):
             was_last = open_files.count_writers(ino) == 1
             done = self._note_running()
             try:
@@ -300,7 +299,7 @@ class Writing:
         return is_waiting or ino in self._publishing_logs or ino | FH_WRITABLE in self._failed
 
     def _release_closed_logs(self) -> None:
-        while self._closed_logs:
+        while self._closed_logs and self._nursery is not None:
             self._publishing_logs[ino := self._closed_logs.pop()] += 1
             self._start_release(ino | FH_WRITABLE, partial(self._note_published, ino))
 

@@ -82,6 +82,11 @@ class Copies(CacheOwner):
 
     def state_of(self, attr: Attr) -> str:
         """Returns the state of a file as one word; "" for anything but regular files."""
+        state = self._state_of_version(attr)
+        is_behind = state in (DURABLE, REMOTE, REPLICATED) and self._may_have_further_lines(attr)
+        return LOCAL if is_behind else state
+
+    def _state_of_version(self, attr: Attr) -> str:
         if not stat.S_ISREG(attr.mode):
             return ""
         is_unreadable = self._cache is not None and self._cache.scrubber.is_lost_from_disk(attr)
@@ -97,7 +102,7 @@ class Copies(CacheOwner):
             return WRITING
         if self._cluster is None:
             return LOCAL
-        if self._is_unsent(attr.ino) or self._may_have_further_lines(attr):
+        if self._is_unsent(attr.ino):
             return LOCAL
         is_in_memory = attr.cached or self.is_remote(attr.ino)
         if self._is_stored(attr) and not is_in_memory:
@@ -180,7 +185,7 @@ class Copies(CacheOwner):
         attr = self._core.index.attr(ino)
         if attr is None or not attr.nlink:
             return False
-        state = self.state_of(attr)
+        state = self._state_of_version(attr)  # `wait` has recalled the lines that it waits for
         is_safe = state == REPLICATED or (self._is_stored(attr) and not self._is_unsent(ino))
         return state == WRITING or not is_safe
 

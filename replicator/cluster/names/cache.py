@@ -496,6 +496,17 @@ class RecordCache:
                 places = self.places(ino) or None
                 self._set(where_key(ino), encode(places) if places else None, places, 0, 0)
 
+    def _renamed_since(self, in_etcd: dict[bytes, Record], seen: Collection[bytes]) -> set[bytes]:
+        """Returns further names for which this node has a row, and a later record of their inode."""
+        return {
+            key
+            for key, record in in_etcd.items()
+            if key not in seen
+            and self.row(key)
+            and (mine := self.published(record.ino))
+            and mine.ctime_ns > record.ctime_ns
+        }
+
     def compare(
         self, in_etcd: dict[bytes, bytes], after: int = -1, seen: Collection[bytes] = ()
     ) -> int:
@@ -505,7 +516,8 @@ class RecordCache:
         had as etcd has them. If it has no row for one, it was deleted or renamed.
         """
         etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
-        self._note_lost_names(etcd_names, seen)
+        renamed = self._renamed_since(etcd_names, seen) if after < 0 else set()
+        self._note_lost_names(etcd_names, {*seen, *renamed})
         query = "SELECT key,value,revision FROM record WHERE as_of>? ORDER BY key"
         read = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
         outdated = _outdated(read, etcd_names, after) if after >= 0 else set()

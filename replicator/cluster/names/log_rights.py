@@ -42,8 +42,7 @@ log = logging.getLogger("ckptfs.cluster")
 
 NOTE = "log_right/"
 KEEP_S = 5.0  # two appends within this time earn the right, and this long without one ends it
-# No new right follows a recall at once, so that the other node gets its turn. After a slow one, it polls less often.
-MIN_REST_S, REST_FACTOR = 0.1, 4
+MIN_REST_S, MAX_REST_S = 0.1, 60.0  # no new right follows a recall for this long
 REVIEW_S = 0.25
 # The kernel may cache the path of such a log for the appends of one step. It rounds that up to its clock's tick.
 KERNEL_S, TICK_S = 0.02, 0.01
@@ -73,7 +72,7 @@ class _Right:
     directories: list[InodeNumber] = field(default_factory=list)
     term: tuple[int, int] | None = None
     used_s: float = -math.inf
-    recalled_s: float = math.inf
+    rest_s: float = 0.0  # that a recall has asked for
     is_ending: bool = False
 
 
@@ -190,9 +189,9 @@ class LogRights:
         for key, value, _ in kvs:
             if value is not None:
                 # after a restore, etcd can have a mark that this node does not know
-                number = InodeNumber(decode(int, key, value))
+                number, rest_s = decode(tuple[InodeNumber, float], key, value)
                 right = self._rights.setdefault(number, _Right(self._inodes.node(number), number))
-                right.is_ending, right.recalled_s = True, min(right.recalled_s, trio.current_time())
+                right.is_ending, right.rest_s = True, max(right.rest_s, rest_s, MIN_REST_S)
                 self._has_work.set()
 
     async def _review_all(self, closes: LateCloses) -> None:
@@ -209,7 +208,7 @@ class LogRights:
             try:
                 if not right.is_ending:
                     await self._take(right)
-                elif self._settled_ns() and not closes.is_closing(right.node):
+                elif not closes.is_closing(right.node):
                     await self._give_up(right)
             except (EtcdError, OSError) as error:
                 log.debug("the right to inode %d ends: %s", right.number, error)
@@ -247,7 +246,7 @@ class LogRights:
                     self._index.set_note(f"{NOTE}{right.number}", note)
                 view.put(name_key(place), replace(record, rdev=record.rdev | RIGHT_BIT))
                 for directory in directories:
-                    view.put(right_key(directory, right.number), 1)
+                    view.put(right_key(directory, right.number), directories)
                 return True
         return False
 
@@ -271,10 +270,11 @@ class LogRights:
             is_own = marked.record.right_holder == self._arena
             if not is_own or await recalls.remove_mark(marked, right.directories):
                 break
+        else:
+            await recalls.remove_keys(right.number)
         if self._rights.get(right.number) is right:
             with self._index.transaction():
                 self._index.db.execute("DELETE FROM note WHERE key=?", (f"{NOTE}{right.number}",))
             del self._rights[right.number]
-        if (now_s := trio.current_time()) >= right.recalled_s:
-            rest_s = min(KEEP_S, max(MIN_REST_S, REST_FACTOR * (now_s - right.recalled_s)))
-            self._rests_until_s = max(self._rests_until_s, now_s + rest_s)
+        until_s = trio.current_time() + min(MAX_REST_S, right.rest_s)
+        self._rests_until_s = max(self._rests_until_s, until_s)

@@ -10,15 +10,18 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from fs.errors import FsError
 from fs.threads import for_each
-from fs.types import InodeNumber
+from fs.types import ROOT_NUMBER, InodeNumber
 from replicator.cluster.etcd import Kv, Txn, TxnResult, below
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.origins import RIGHT_BIT
@@ -50,10 +53,15 @@ class Marked(NamedTuple):
     revision: int
 
 
+class HolderIsSilent(FsError):
+    """A node that has its lease has not given up a right in time."""
+
+
 class Recalls:
     """Sends its requests with *send*. *may_wait* gets the seconds that a call has waited, and says whether it goes on.
 
-    The methods raise EtcdError, and FsError EIO after such a wait.
+    The methods raise EtcdError, and HolderIsSilent after such a wait. *since_s*: when the call began, if it has recalled
+    rights before. A holder takes no new right for twice the time since then, so that the call gets its turn.
     """
 
     def __init__(
@@ -66,37 +74,37 @@ class Recalls:
         self._membership = membership
         self._may_wait = may_wait
 
-    async def recall(self, logs: Iterable[InodeNumber]) -> None:
+    async def recall(self, logs: Iterable[InodeNumber], since_s: float = math.inf) -> None:
         """Returns when etcd has all lines that were closed before, and each log has been without a right."""
-        await for_each(logs, self._recall, LOGS_AT_ONCE)
+        await for_each(logs, partial(self._recall, since_s=since_s), LOGS_AT_ONCE)
 
-    async def recall_below(self, directory: InodeNumber) -> None:
+    async def recall_below(self, directory: InodeNumber, since_s: float = math.inf) -> None:
         """Recalls the rights to all logs at any depth below a directory."""
 
         async def recall(kv: Kv) -> None:
-            await self._recall(InodeNumber(number_of(kv.key)))
-            # a node that has died leaves its keys behind
+            await self._recall(InodeNumber(number_of(kv.key)), since_s)
+            # a key can outlive its mark
             await self._send(Txn().require_revision(kv.key, kv.revision).delete(kv.key))
 
         await for_each(await self._get(*below(right_key(directory))), recall, LOGS_AT_ONCE)
 
-    async def _recall(self, ino: InodeNumber) -> None:
+    async def _recall(self, ino: InodeNumber, since_s: float) -> None:
         began_s = due_s = trio.current_time()
-        poll_s = POLL_S
         while (marked := await self.find_mark(ino)) is not None:
             name = os.fsdecode(place_of(marked.key)[1])
             if (holder := await self._live_node(marked.record.right_holder)) is None:
                 if await self.remove_mark(marked):
                     log.warning("%s may lack the last second before its node was lost", name)
+                    await self.remove_keys(ino)
                 continue
             if (now_s := trio.current_time()) >= due_s:
                 if not self._may_wait(now_s - began_s):
                     log.error("node %s does not publish the last lines of %s: EIO", holder, name)
-                    raise FsError(errno.EIO)
-                await self._send(Txn().put(recall_key(holder), encode(ino)))
+                    raise HolderIsSilent(errno.EIO)
+                rest_s = 2 * (now_s - min(since_s, began_s))
+                await self._send(Txn().put(recall_key(holder), encode((ino, rest_s))))
                 due_s = now_s + ASK_AGAIN_S
-            await trio.sleep(poll_s)
-            poll_s = min(2 * poll_s, MAX_POLL_S)
+            await trio.sleep(min(MAX_POLL_S, POLL_S + (now_s - began_s) / 4))
 
     async def _live_node(self, arena: int) -> str | None:
         if arena not in self._membership.arenas:
@@ -124,3 +132,12 @@ class Recalls:
         for directory in directories:
             txn.delete(right_key(directory, record.ino))
         return (await self._send(txn)).succeeded
+
+    async def remove_keys(self, ino: InodeNumber) -> None:
+        """Removes the keys that a mark has left behind. The root's key lists their directories."""
+        for key, value, revision in await self._get(right_key(ROOT_NUMBER, ino)):
+            if await self.find_mark(ino) is None:
+                txn = Txn().require_revision(key, revision)
+                for directory in msgspec.msgpack.decode(value or b""):
+                    txn.delete(right_key(directory, ino))
+                await self._send(txn)

@@ -250,13 +250,14 @@ class Transactions:
         *op*: the kernel's request. Raises FsError, EtcdError.
         """
         await self.require_claim()
+        began_s = trio.current_time()
         while True:
             try:
                 return await self._change(learner, decide, op, attempts)
             except _Disturbs as change:  # without a slot: the holder needs one to publish its lines
-                await self.recalls.recall(change.view.disturbed_logs(self._arena))
+                await self.recalls.recall(change.view.disturbed_logs(self._arena), began_s)
                 for directory in change.view.moved_directories():
-                    await self.recalls.recall_below(directory)
+                    await self.recalls.recall_below(directory, began_s)
                 learner.learn(await self.read(change.view.needed()))
 
     async def _change(

@@ -1,5 +1,6 @@
 """A log that one node opens again for each line, on real mounts."""
 
+import fcntl
 import os
 
 import pytest
@@ -35,6 +36,16 @@ def test_other_nodes_see_each_closed_line(nodes, lane):
     lines += log_lines(here, 100)
     b.wait_new_worker(b.kill_worker())
     assert there.read_bytes() == lines
+
+    with here.open("ab"):  # as with `job >> train.log`
+        lines += log_lines(here, 100)
+        b.wait_new_worker(b.kill_worker())
+        assert there.read_bytes() == lines
+
+    lines += log_lines(here, 100)
+    with here.open("ab") as output:
+        fcntl.flock(output, fcntl.LOCK_EX)
+        assert there.read_bytes() == lines
 
     lines += log_lines(here, 100)
     os.rename(a.path / "run", a.path / "old")

@@ -25,7 +25,8 @@ from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber, Op
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.lost_lines import TWO_EDITORS
-from replicator.cluster.names.origins import Origin
+from replicator.cluster.names.origins import RIGHT_BIT, Origin
+from replicator.cluster.names.recalls import HolderIsSilent
 from replicator.cluster.names.records import (
     Found,
     Known,
@@ -159,7 +160,8 @@ class Settler:
     async def run(self) -> None:
         """Settles the changes that wait now. Changes made during the run may remain.
 
-        Raises EtcdError, and FsError EAGAIN if other nodes keep changing the same names. All changes then still wait.
+        Raises EtcdError, HolderIsSilent, and FsError EAGAIN if other nodes keep changing the same names. All changes
+        then still wait.
         """
         upto, keys = self._cache.sequence, self._cache.changed_keys()
         self._merged, self._keys = {}, set(keys)
@@ -184,7 +186,7 @@ class Settler:
         except Deferred:
             return False
         except FsError as error:
-            if error.errno == errno.EAGAIN:
+            if error.errno == errno.EAGAIN or isinstance(error, HolderIsSilent):
                 raise
             log.error("discarding an offline change of inode %d: %s", ino, error)
         self._waiting.discard(ino)
@@ -209,6 +211,8 @@ class Settler:
         before, places = cache.names_before(ino), cache.places(ino)
         kept = [place for place in places if not cache.has_changed(name_key(place))]
         record = cache.published(ino) if places else None
+        if record is not None and record.right_holder:  # no right outlasts an outage
+            record = replace(record, rdev=record.rdev & ~RIGHT_BIT)
         old = next(iter(before.values()), cache.name(kept[0]) if kept else None)
         names = cache.where(ino) or places
         old_names = names

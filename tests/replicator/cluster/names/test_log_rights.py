@@ -3,6 +3,8 @@
 CKPTFS_LOG_SEEDS="7 8 9" repeats generated histories, "100-900" runs all of these.
 """
 
+import contextlib
+import copy
 import errno
 import itertools
 import os
@@ -356,3 +358,116 @@ def test_a_call_gives_up_on_a_holder_that_lives_and_does_not_answer():
         assert answer.timed_out
 
     run(story, has_store=True)
+
+
+@pytest.mark.parametrize("change", ["rotate", "remove", "move"])
+def test_a_holder_changes_the_name_of_its_log_while_etcd_is_down(change):
+    async def story(cluster):
+        _, b, c = await three_nodes(cluster)
+        await b.walk()
+        await log_lines(cluster, b)
+        await cluster.sleep(2)
+        cluster.etcd.is_up = False
+        await b.write("run/note", b"1")
+        await change_name(b, change)
+        wanted = await b.walk()
+        cluster.etcd.is_up = True
+        with trio.fail_after(20):
+            await cluster.until(lambda: not b.parts.cluster.catalog.is_offline)
+        await cluster.sleep(5)
+        assert await c.walk() == wanted
+        assert not keys_of_rights(cluster)
+
+    run(story)
+
+
+async def change_name(node, change):
+    if change == "rotate":
+        await node.rename(LOG, "run/logs/old.log")
+    elif change == "remove":
+        await node.remove(LOG)
+    else:
+        await node.rename("run", "finished")
+
+
+def keys_of_rights(cluster):
+    return [key for key in cluster.etcd.model.keys if key.startswith(b"_right/")]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("change", ["rotate", "move"])
+def test_a_backup_of_etcd_with_a_right_undoes_no_later_change(change, seed):
+    async def story(cluster):
+        _, b, c = await three_nodes(cluster)
+        await log_lines(cluster, b)
+        await cluster.sleep(2)
+        model = cluster.etcd.model
+        keys = {key: kv for key, kv in model.keys.items() if not model._leased.get(key)}
+        history = copy.copy(model.history)
+        await log_lines(cluster, b)
+        await change_name(b, change)
+        await cluster.sleep(20)
+        wanted = await c.walk()
+        cluster.etcd.lose_data()
+        model = cluster.etcd.model
+        model.keys.update(keys)
+        model.history, model.revision = history, len(history) - 1
+        for watch in cluster.etcd.watches:
+            watch.moved.set()
+        await cluster.sleep(30)
+        assert await (await cluster.add("d")).walk() == wanted
+
+    run(story, seed=seed)
+
+
+async def keep_logging(cluster, node, paths):
+    with contextlib.suppress(FileNotFoundError):
+        for path in itertools.cycle(paths):
+            await append(node, path, b"loss 1\n")
+            await cluster.sleep(0.1 / len(paths))
+
+
+@pytest.mark.parametrize("until", ["replicated", "durable"])
+def test_wait_on_another_node_ends_while_the_job_logs(until):
+    async def story(cluster):
+        _, b, c = await three_nodes(cluster)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_logging, cluster, b, [LOG])
+            await cluster.sleep(5.03)
+            await b.write("run/step_1/model.pt", bytes(8 << 20))
+            assert not (await c.ask("wait", "run", until=until, timeout_s=30.0)).timed_out
+            nursery.cancel_scope.cancel()
+
+    run(story, has_store=until == "durable", bytes_per_s=1 << 20)
+
+
+def test_a_run_can_be_moved_while_one_of_its_loggers_is_slow():
+    async def story(cluster):
+        a, b, c = await three_nodes(cluster)
+        closes = c.parts.vfs.writing
+
+        async def publish_slowly(publish=closes.publish_closed):
+            await trio.sleep(1)
+            await publish()
+
+        async with trio.open_nursery() as nursery:
+            for node in b, c:
+                nursery.start_soon(keep_logging, cluster, node, [f"run/logs/{node.name}.log"])
+            await cluster.sleep(2)
+            closes.publish_closed = publish_slowly
+            with trio.fail_after(10):
+                await a.rename("run", "old")
+
+    run(story)
+
+
+def test_a_lost_holder_leaves_no_keys_once_its_log_is_used():
+    async def story(cluster):
+        _, b, c = await three_nodes(cluster)
+        await log_lines(cluster, b)
+        assert keys_of_rights(cluster)
+        b.power_off()
+        await c.stat(LOG)
+        assert not keys_of_rights(cluster)
+
+    run(story)
