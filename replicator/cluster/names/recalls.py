@@ -60,8 +60,8 @@ class HolderIsSilent(FsError):
 class Recalls:
     """Sends its requests with *send*. *may_wait* gets the seconds that a call has waited, and says whether it goes on.
 
-    The methods raise EtcdError, and HolderIsSilent after such a wait. *since_s*: when the call began, if it has recalled
-    rights before. A holder takes no new right for twice the time since then, so that the call gets its turn.
+    The methods raise EtcdError, and HolderIsSilent after such a wait. *since_s*: when the call began.
+    A holder takes no new right for twice the time since then, so that the call gets its turn.
     """
 
     def __init__(

@@ -6,7 +6,7 @@
     sub/<dir>/<ino>              a subdirectory; their number is part of the directory's link count
     copy/<ino>/<arena>           the version that this arena has, complete and verified
     inbox/<arena>/<ino>          Record of a file that this arena stores or is to store; links 0: deleted
-    _right/<dir>/<ino>           a log at any depth below the directory, to which a node may have the right: its directories
+    _right/<dir>/<ino>           a log at any depth below it, to which a node may have the right; all its directories
     object/<arena>/<ino>/<key>   StoredObjectRecord (cluster.schema); the arena is where that version was written
 
 Without the last part, the functions below return a head: the common beginning of all such keys.

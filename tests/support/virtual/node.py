@@ -182,12 +182,20 @@ class Node:
 
         return await self._call(execute)
 
+    async def _look_up(self, parent: int, name: bytes) -> Attr | None:
+        try:
+            return await self._vfs.lookup(parent, name, OF_KERNEL)
+        except OSError as error:
+            if error.errno != errno.ENOENT:  # a missing name that the kernel must not cache
+                raise
+            return None
+
     async def _find(self, path: str) -> Attr:
         attr = self._vfs.getattr(ROOT_INO)
         for name in filter(None, path.split("/")):
             if not stat.S_ISDIR(attr.mode):
                 raise NotADirectoryError(errno.ENOTDIR, path)
-            attr = await self._vfs.lookup(attr.ino, name.encode(), OF_KERNEL)
+            attr = await self._look_up(attr.ino, name.encode())
             if attr is None:
                 raise FileNotFoundError(errno.ENOENT, path)
         return attr
@@ -221,7 +229,7 @@ class Node:
 
         async def open_or_create() -> int:
             place, all_flags = await self._place(path), os.O_WRONLY | os.O_CREAT | flags
-            if (attr := await self._vfs.lookup(*place, OF_KERNEL)) is not None:
+            if (attr := await self._look_up(*place)) is not None:
                 return await self._vfs.open(attr.ino, all_flags, op)
             return (await self._vfs.create(*place, 0o644, all_flags, op))[0]
 

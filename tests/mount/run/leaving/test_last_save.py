@@ -56,6 +56,7 @@ def test_wait_accepts_no_save_before_the_news_of_a_death(monkeypatch):
     node = MagicMock()
     node.keeping.accept = accept
     node.core.own_files.journal.now_ns.return_value = now_ns = 10**12
+    monkeypatch.setattr(wait, "_recall_logs", AsyncMock())
     monkeypatch.setattr(wait, "_after_other_writers", AsyncMock(return_value=WaitAnswer()))
     for has_died in (False, True):
         node.core.own_files.endings = [Ending(1, now_ns, has_died=has_died)]

@@ -134,7 +134,7 @@ def test_a_damaged_file_in_a_batch_is_not_stored():
     run(story)
 
 
-def test_the_publisher_reads_a_small_file_with_one_request(asked):
+def test_the_publisher_reads_several_small_files_with_one_request(asked):
     files = dict(list(FILES.items())[:10])
 
     async def story(cluster):
@@ -144,6 +144,6 @@ def test_the_publisher_reads_a_small_file_with_one_request(asked):
         await save(writer, files)
         await writer.ask("wait")
         assert {key: cluster.store.read(key, 1 << 20)[0] for key in files} == files
-        assert asked["FetchSmall"] == len(files) and not asked["Fetch"] + asked["Describe"]
+        assert 0 < asked["FetchSmall"] <= len(files) // 2 and not asked["Fetch"] + asked["Describe"]
 
     run(story, has_store=True, replicas=0)
