@@ -441,22 +441,27 @@ def test_wait_on_another_node_ends_while_the_job_logs(until):
     run(story, has_store=until == "durable", bytes_per_s=1 << 20)
 
 
-def test_a_run_can_be_moved_while_one_of_its_loggers_is_slow():
+def test_a_run_can_be_moved_while_its_loggers_are_slow():
+    def slow_down(node, delay_s):
+        rights = node.parts.cluster.names.metadata.rights
+
+        async def give_up_slowly(right, give_up=rights._give_up):
+            await trio.sleep(delay_s)
+            await give_up(right)
+
+        rights._give_up = give_up_slowly
+
     async def story(cluster):
         a, b, c = await three_nodes(cluster)
-        closes = c.parts.vfs.writing
-
-        async def publish_slowly(publish=closes.publish_closed):
-            await trio.sleep(1)
-            await publish()
-
         async with trio.open_nursery() as nursery:
             for node in b, c:
                 nursery.start_soon(keep_logging, cluster, node, [f"run/logs/{node.name}.log"])
             await cluster.sleep(2)
-            closes.publish_closed = publish_slowly
+            slow_down(b, 0.5)
+            slow_down(c, 1)
             with trio.fail_after(10):
                 await a.rename("run", "old")
+            assert not rights_of(b) + rights_of(c)
 
     run(story)
 
