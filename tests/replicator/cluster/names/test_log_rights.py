@@ -459,7 +459,7 @@ def test_a_run_can_be_moved_while_its_loggers_are_slow():
             await cluster.sleep(2)
             slow_down(b, 0.5)
             slow_down(c, 1)
-            with trio.fail_after(10):
+            with trio.fail_after(4):
                 await a.rename("run", "old")
             assert not rights_of(b) + rights_of(c)
 
