@@ -61,7 +61,11 @@ async def do_wait(node: Node, request: WaitRequest, job: Job) -> WaitAnswer:
     began_s = trio.current_time()
     reason = "etcd, the store or the elected node has not answered in time"
     answer = _unconfirmed(request, reason)
-    with trio.move_on_after(max(_timeout_s(request) + OVERTIME_S, MIN_WAIT_S)):
+    rights = None if node.cluster is None else node.cluster.names.metadata.rights
+    with (
+        trio.move_on_after(max(_timeout_s(request) + OVERTIME_S, MIN_WAIT_S)),
+        rights.suspended() if rights else contextlib.nullcontext(),
+    ):
         await _recall_logs(node, request.path)
         answer = await _after_other_writers(node, wait, request, job)
         if answer.timed_out or answer.unsaved:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -95,6 +95,7 @@ class LogRights:
         self._settled_ns = settled_ns
         self._rights: dict[InodeNumber, _Right] = {}
         self._rests_until_s = -math.inf
+        self._waits = 0
         self._cached_until_s = -math.inf  # by the kernel
         self._has_work = trio.Event()
         notes = self._index.db.execute("SELECT value FROM note WHERE key GLOB ?", (NOTE + "*",))
@@ -159,7 +160,8 @@ class LogRights:
 
     def _may_have_rights(self) -> bool:
         members = self._membership.members.values()
-        return self._term() is not None and all(member.recalls_rights for member in members)
+        is_allowed = not self._waits and all(member.recalls_rights for member in members)
+        return is_allowed and self._term() is not None
 
     def _is_usable(self, right: _Right) -> bool:
         return not right.is_ending and right.term is not None and right.term == self._term()
@@ -184,6 +186,16 @@ class LogRights:
         for right in self._rights.values():
             right.is_ending = True
         await self._review_all(closes)
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Ends all rights for a `ckptfs wait` on this node, to which a busy log would always look open."""
+        self._waits += 1
+        self._has_work.set()
+        try:
+            yield
+        finally:
+            self._waits -= 1
 
     async def _on_recalls(self, kvs: list[Kv], _: int) -> None:
         for key, value, _ in kvs:

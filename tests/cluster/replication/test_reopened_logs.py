@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import threading
 
 import pytest
 
@@ -64,3 +65,23 @@ def test_other_nodes_see_each_closed_line(nodes, lane):
     append(here, b"anew\n")
     assert there.read_bytes() == b"anew\n"
     nodes.agree(within_s=30)
+
+
+def test_wait_ends_on_a_node_that_keeps_logging(nodes, tmp_path):
+    (store := tmp_path / "store").mkdir()
+    nodes.options = "--durable", f"file://{store}"
+    _, b = nodes.add("a"), nodes.add("b")
+    wait_until(lambda: len(members_of(b)) == 2, "all nodes")
+    lines, has_waited = log_lines(b.path / "train.log"), threading.Event()
+
+    def keep_logging():
+        while not has_waited.wait(0.02):
+            append(b.path / "train.log", b"loss 1\n")
+
+    (job := threading.Thread(target=keep_logging)).start()
+    try:
+        b.cli("wait", "--timeout", "30", str(b.path))
+    finally:
+        has_waited.set()
+        job.join()
+    assert (store / "train.log").read_bytes().startswith(lines)
