@@ -476,3 +476,21 @@ def test_a_lost_holder_leaves_no_keys_once_its_log_is_used():
         assert not keys_of_rights(cluster)
 
     run(story)
+
+
+def test_a_node_has_no_right_while_it_waits():
+    async def story(cluster):
+        _, b, _ = await three_nodes(cluster)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_logging, cluster, b, [LOG])
+            await cluster.sleep(2)
+            await b.write("run/step_1/model.pt", bytes(8 << 20))
+            async with trio.open_nursery() as waiting:
+                waiting.start_soon(b.ask, "wait")
+                await cluster.sleep(1)
+                assert not rights_of(b)
+            await cluster.sleep(1)
+            assert rights_of(b)
+            nursery.cancel_scope.cancel()
+
+    run(story, has_store=True, bytes_per_s=1 << 20)
