@@ -3,6 +3,7 @@
 Invariants:
 - The union gets a node id of its own. Open descriptors keep their bytes, and are merged again if they write on.
 - It replaces only the version that it was made from. Nodes take turns, but only to save downloads.
+- The node with the right to a log waits for no turn, because the node whose turn it is waits for that right.
 - In a conflict, the version that loses is copied below .ckptfs-aside first.
 """
 
@@ -82,6 +83,7 @@ class Merger:
         self._changes = vfs.changes
         self._files = files
         self._rights = rights
+        self._log_rights = metadata.rights
         self._tree = tree
         self._is_live = is_live
         self._busy: WeakValueDictionary[InodeNumber, trio.Lock] = WeakValueDictionary()
@@ -132,6 +134,8 @@ class Merger:
             try:
                 with trio.move_on_after(WAIT_S), contextlib.suppress(FsError):
                     while self._is_live(self._inodes.me.arena):  # a claim needs a lease
+                        if self._log_rights.may_hold(number):
+                            break
                         if not (delay_s := await right.ask(Need.WRITE, patience_s=math.inf)):
                             break
                         await trio.sleep(delay_s)

@@ -107,6 +107,10 @@ class LogRights:
         """Returns the node ids to which this node may have a right."""
         return {right.node for right in self._rights.values()}
 
+    def may_hold(self, number: InodeNumber) -> bool:
+        """Returns whether other nodes may wait for this one to give up the right to a log."""
+        return number in self._rights
+
     def is_held(self, node: int) -> bool:
         """Returns whether this node can use the right to a log now."""
         right = self._rights.get(self._inodes.ino(node)) if self._rights else None
