@@ -17,7 +17,7 @@ SHOWN = {
     "node": "",
     "ranks_limited": _NO_CPU,
     "small_calls": "",
-    "zarr": _NO_CPU,
+    "zarr": "training waits|until durable",
 }
 HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "0.6.0", "ratio", "no huge pages"
 HEADLINE = """\
