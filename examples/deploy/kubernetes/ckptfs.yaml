@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (448d61b2bf9f). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (e836da8c32e9). Edit only a copy.
 # Runs ckptfs on every node with the label ckptfs.io/node, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
@@ -67,7 +67,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: prepare
-          image: ckptfs:0.7.0
+          image: ckptfs:0.8.0
           # Creates the mountpoint, and requests a certificate for this node from the signer (certificates.yaml).
           command:
             - sh
@@ -90,7 +90,7 @@ spec:
             - {name: tls, mountPath: /tls}
       containers:
         - name: ckptfs
-          image: ckptfs:0.7.0
+          image: ckptfs:0.8.0
           command:
             - sh
             - -c

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (b62abffe3a6e). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (3fd6c413d48d). Edit only a copy.
 # The CSI node plugin: mounts volumes for pods, and keeps them working while the node's ckptfs pod is replaced.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -37,7 +37,7 @@ spec:
         - operator: Exists
       containers:
         - name: csi
-          image: ckptfs:0.7.0
+          image: ckptfs:0.8.0
           command:
             - ckptfs
             - csi

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (f4e7a1c88878). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (eb5ebbfca3b7). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1
@@ -73,7 +73,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: certificate
-          image: ckptfs:0.7.0
+          image: ckptfs:0.8.0
           command: [certificates.py, request, /api, /tls]
           securityContext: &closed
             allowPrivilegeEscalation: false

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (34f21e94d0db). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (50d7db358103). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
@@ -61,7 +61,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: gateway
-          image: ckptfs:0.7.0
+          image: ckptfs:0.8.0
           command:
             - sh
             - -c
