@@ -81,7 +81,7 @@ class Site:
         return self.mounts[name]
 
     def mount(self, name: str, *kinds: str) -> ReleaseMount:
-        """Mounts a node. *kinds*: any of "s3", "directory", "disk" and "cluster"."""
+        """Mounts a node. *kinds*: any of "s3", "directory", "disk", "cluster" and "take-over"."""
         config = self.directory / f"{name}.toml"
         s3 = f'[s3]\nendpoint_url = "{self.endpoint}"\naddressing_style = "path"\n'
         config.write_text(f'part_size = "{PART_BYTES}"\n{self.settings}{s3 * ("s3" in kinds)}')
@@ -91,6 +91,7 @@ class Site:
             "directory": ("--durable", f"file://{self.store}"),
             "disk": ("--disk", str(self.directory / ("disk" if name == "a" else f"disk-{name}"))),
             "cluster": ("--cluster", cluster, "--node", name, "--insecure-loopback"),
+            "take-over": ("--take-over",),
         }
         words = [word for kind in kinds for word in options[kind]]
         self.node(name).mount(extra_args=["--config", str(config), *words])

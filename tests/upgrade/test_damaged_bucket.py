@@ -36,9 +36,7 @@ def test_a_new_mount_names_the_checkpoint(site, tmp_path):
     save_and_lose_index(site, old)
     old.abort()
     site.command = ()
-    new = site.node("b")
-    new.mount = lambda extra_args, mount=new.mount: mount(extra_args=[*extra_args, "--take-over"])
-    site.mount("b", "s3")
+    new = site.mount("b", "s3", "take-over")
     warning = "run/last/: a checkpoint is damaged: the store lacks toc.index.json"
     wait_until(lambda: warning in " ".join(new.json("status")["warnings"]), "the warning")
     [row] = json.loads(new.run("ls", "--json", path="run").stdout)["entries"]
