@@ -64,10 +64,9 @@ class NodeHealth:
             for name in sorted(silent_s)
         ]
         if not lines and not membership.expires:
-            failing = self._names.peers.failures().keys() & membership.members
             lines += (
                 f"node {name} does not answer this node, so transfers wait: check the network between them"
-                for name in sorted(failing)
+                for name in self._names.peers.failures()
             )
         return lines[:MAX_LISTED]
 

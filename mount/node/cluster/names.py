@@ -194,6 +194,10 @@ class LivePeers:
             return None
         return parse_address("address", record.address, 0, "HOST:PORT")
 
+    def life_of(self, node: str) -> tuple[int, int] | None:
+        record = self._membership.members.get(node)
+        return None if record is None else (record.mounted_ns, record.lease)
+
     def has_other(self, key: PeerKey) -> bool:
         return trio.from_thread.run_sync(self._locations.has_other, key)
 

@@ -68,11 +68,7 @@ class Presence:
             has_memory_pressure=leader is not None and leader.has_memory_pressure,
             has_room_left=leader is not None and leader.has_room_left,
             draining=leader is not None and leader.is_draining,
-            unreachable={
-                name: reason
-                for name, reason in self._names.peers.failures().items()
-                if name in self._names.membership.members
-            },
+            unreachable=self._names.peers.failures(),
         )
 
     def members_changed(self) -> None:

@@ -242,12 +242,16 @@ _Call = Callable[[PeerConnection], _Answered]
 
 
 class _Failure(NamedTuple):
-    """The last failure of a node that has not answered since. *is_silent*: the time limit was exceeded."""
+    """The last failure of a node that has not answered since. *is_silent*: the time limit was exceeded.
+
+    *life*: see `PeerDirectory.life_of`.
+    """
 
     at_s: float
     pause_s: float
     reason: str
     is_silent: bool
+    life: object
 
 
 class PeerDirectory(Protocol):
@@ -255,6 +259,9 @@ class PeerDirectory(Protocol):
 
     def address_of(self, node: str) -> tuple[str, int] | None:
         """Returns the address of a node; None if it is not alive."""
+
+    def life_of(self, node: str) -> object:
+        """Returns a value that changes when a node leaves, mounts again or gets a new lease."""
 
     def has_other(self, key: PeerKey) -> bool:
         """Returns whether another node holds a file too."""
@@ -305,11 +312,15 @@ class PeerClient:
         return self.is_failing(node) or self._lateness.is_late(node)
 
     def failures(self) -> dict[str, str]:
-        """Returns some of the nodes that could not be read recently, with the reasons."""
+        """Returns some of the nodes that could not be read recently and have not rejoined since, with the reasons."""
         since_s = time.monotonic() - FAILURE_SHOWN_S
         with self._lock:
             failures = sorted(self._failures.items())
-        recent = [(node, failure.reason) for node, failure in failures if failure.at_s > since_s]
+        recent = [
+            (node, failure.reason)
+            for node, failure in failures
+            if failure.at_s > since_s and failure.life == self._directory.life_of(node)
+        ]
         return dict(recent[:MAX_FAILURES_SHOWN])
 
     # fs.storage.base.RangeReader
@@ -482,7 +493,7 @@ class PeerClient:
         """
         if node == self._ours.node:
             raise StoreError(f"node {node} is this node")
-        address = self._directory.address_of(node)
+        life, address = self._directory.life_of(node), self._directory.address_of(node)
         if address is None:
             raise StoreError(f"node {node} is not alive")
         with self._lock:
@@ -502,7 +513,7 @@ class PeerClient:
             if is_silent and is_probe and last is not None:
                 pause_s = min(MAX_PAUSE_S, 2 * last.pause_s)
             reason = _explain(error)
-            self._failures[node] = _Failure(time.monotonic(), pause_s, reason, is_silent)
+            self._failures[node] = _Failure(time.monotonic(), pause_s, reason, is_silent, life)
             raise StoreError(f"node {node}: {reason}") from None
         finally:
             if is_probe:

@@ -12,7 +12,7 @@ from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import LEASE_S, run
-from tests.support.virtual.network import ETCD
+from tests.support.virtual.network import ETCD, PEERS
 from tests.support.virtual.processes import block_on
 from tests.support.virtual.writer import Process
 
@@ -210,5 +210,22 @@ def test_live_node_keeps_its_name():
         with pytest.raises(CkptfsError, match="already has a node a"):
             await cluster.add("a")
         assert a.parts.cluster.names.membership.lease == lease
+
+    run(story)
+
+
+def test_a_failed_copy_is_reported_only_until_its_node_has_rebooted():
+    async def story(cluster):
+        writer, *others = [await cluster.add() for _ in range(3)]
+        errors = others[0].parts.cluster.health.copy_errors
+        writer.cut(PEERS)
+        await writer.write("step_1.pt", bytes(100_000))
+        await cluster.until(errors)
+        await cluster.sleep(3 * LEASE_S)
+        assert f"cannot copy files from node {writer.name}" in errors()[0]
+        writer.heal()
+        await writer.reboot()
+        await cluster.sleep(LEASE_S)
+        assert not errors()
 
     run(story)

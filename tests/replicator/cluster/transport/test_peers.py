@@ -63,7 +63,7 @@ SECRET = LoopbackSecret(b"the secret of this user's nodes")
 
 
 def directory_of(address_of, has_other=lambda key: False):
-    return SimpleNamespace(address_of=address_of, has_other=has_other)
+    return SimpleNamespace(address_of=address_of, life_of=address_of, has_other=has_other)
 
 
 class Holder:
