@@ -148,11 +148,13 @@ def wait_for_mount(*nodes: BootedNode) -> None:
 def test_cluster_of_the_guide_survives_reboots(site: Site) -> None:
     nodes = site.boot(3)
     for node in nodes:
+        (node.root / "etc/ckptfs/environment").unlink()  # the guide writes it
         node.login(
             AT_BOOT.replace("s3://my-bucket/team", site.durable).replace(
                 "https://s3.example.com", site.proxy.url
             )
         )
+        assert not (node.root / "etc/ckptfs/environment").stat().st_mode & 0o077
     for step, node in enumerate(nodes):
         with site.refuse_uploads():
             site.train(step)
