@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from replicator.replicas.report import summarize
+from replicator.replicas.report import INTERVAL_S, summarize
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS
@@ -20,7 +20,8 @@ async def checked_summary(cluster, node):
     await cluster.sleep(2 * LEASE_S - 1)
     count = None
     while count != (count := len([line for line in cluster.log if "were lost" in line])):
-        await cluster.sleep(1)  # an old version that returns now is in the next report
+        # An old version that returns now is in the next report, which other nodes read an interval later.
+        await cluster.sleep(2 * INTERVAL_S)
     files, live = await node.worker.call(report.read), member.names.membership.arenas
     assert report.summary == await summarize(files, live, member.replicas.rules.replicas_of_path)
     return report.summary
