@@ -98,6 +98,7 @@ class Ownership:
         self._sharers: dict[str, int] = {}  # as of the last renewal
         self._failure: StoreError | None = None
         self._has_searched_all = False
+        self.created_s = time.monotonic()
         self.inherited: list[str] = []  # warnings about files that the last owner has left
         # a release waits for a renewal, and a second release for the first: the process exits after it
         self._writing = trio.Lock()

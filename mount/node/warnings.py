@@ -47,7 +47,8 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
             )
     if (uploads := node.uploads) is not None:
         found += uploads.claim.ownership.warnings()
-        found += uploads.claim.ownership.inherited if is_manager else ()
+        if is_manager and time.monotonic() < uploads.claim.ownership.created_s + SHOWN_S:
+            found += uploads.claim.ownership.inherited
         found += uploads.object_check.warnings(with_name=is_manager)
         found.append(uploads.publisher.safe.problem)
         found += collision_warnings(node.core.index, partial(_may_see, node), run)
@@ -104,7 +105,7 @@ def keeper_warnings(node: Node, run: str) -> list[str]:
             when = time.strftime("%H:%M:%S", time.localtime(report.at_ns / 1e9))
             saved = time.strftime("%H:%M:%S", time.localtime(report.saved_ns / 1e9))
             aside = f"; moved to {report.folder}: {', '.join(report.paths)}" if report.paths else ""
-            resumes = f"until its next save, the job resumes from {report.path}, saved at {saved}"
+            resumes = f"until that run saves again, it resumes from {report.path}, saved at {saved}"
             outcome = resumes if report.path else "no earlier save is known"
             found.append(f"a save was undone at {when} after {report.cause}: {outcome}{aside}")
     if more := len(reports[:-MAX_WARNINGS]):

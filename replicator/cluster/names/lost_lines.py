@@ -18,8 +18,8 @@ from replicator.cluster.names.versions import age_s
 log = logging.getLogger("ckptfs.logs")
 
 TWO_WRITERS = (
-    "two nodes wrote to it, and the later version replaced the other; "
-    "open it in mode 'a' on all nodes, or give each node its own log"
+    "two nodes wrote to it in mode 'w' or while etcd was unreachable, and the later version replaced the other; "
+    "use mode 'a', or give each node its own log"
 )
 TWO_EDITORS = (
     "two nodes changed it, and the later version won the conflict; "
@@ -113,7 +113,7 @@ class LostLines:
         if is_scratch or age_s(record.version) > SHOWN_S:
             return
         written = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.mtime_ns // 10**9))
-        result = f"it has its contents of {written} again" if record.size else "it is empty now"
+        result = f"it went back to its contents of {written}" if record.size else "it was emptied"
         self.report_changes(record.ino, f"its node has died; {result}")
 
     def _add(self, number: InodeNumber, reason: str, *, is_log: bool) -> None:

@@ -86,7 +86,7 @@ def test_one_warning_names_the_save_to_load_until_the_next(name):
         job = Story(cluster, node := await cluster.add())
         await job.play(f"{words} 90s")
         (warning,) = keeper_warnings(node.parts, "")
-        assert f"the job resumes from run/{loaded}" in warning
+        assert f"it resumes from run/{loaded}" in warning
         await job.play(next_save)
         assert not keeper_warnings(node.parts, "")
 

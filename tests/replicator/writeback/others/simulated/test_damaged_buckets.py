@@ -1,8 +1,10 @@
 """A manifest names a file that the bucket lacks, as 0.7.0 could leave it. New mounts say so. On the virtual clock."""
 
+import msgspec
 import pytest
 
 from fs.storage.base import MANIFESTS
+from fs.storage.intents import INTENTS, Intent, NameChange
 from mount.cli.checkpoints.run_text import headline
 from mount.node.warnings import keeper_warnings
 from replicator.writeback.others import checkpoint_check
@@ -166,3 +168,23 @@ def test_an_undamaged_bucket_gets_no_warning(removed, waits):
         assert not (await members[0].ask("confirm", "run")).damaged
 
     after_loss(story, NUMBERED, LAYOUTS["unknown"], is_damaged=False, before=tidy)
+
+
+def test_the_warning_about_an_interrupted_upload_ends(monkeypatch):
+    monkeypatch.setattr("mount.node.warnings.SHOWN_S", 100.0)
+
+    async def story(cluster):
+        cluster.store.put("run/done.txt", b"1", {})
+        changes = [
+            NameChange("run/done.txt", meta={"a": "1"}, data=b"1"),
+            NameChange("run/traj.bin", meta={"a": "1"}, has_contents=False),
+        ]
+        intent = Intent.of([], changes, is_whole=True)
+        cluster.store.put(f"{INTENTS}x.json", msgspec.json.encode(intent), {})
+        node = await cluster.add()
+        for is_shown in (True, False):
+            await cluster.sleep(60)
+            warnings = (await node.ask("status")).status["warnings"]
+            assert ("interrupted before run/traj.bin" in str(warnings)) == is_shown
+
+    run(story, has_store=True, cluster="")
