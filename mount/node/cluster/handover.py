@@ -78,9 +78,13 @@ class Handover:
         """Returns the files (node ids) of this node that only *nodes* have, as far as this node knows."""
         metadata, arenas = self._metadata, self._membership.arenas
         excluded = {arena for arena, name in arenas.items() if name in nodes} | {self._me.arena}
+        # a record can name this node as a holder although it has no inode, and so no bytes to hand over
+        stored = [
+            each for each in metadata.cache.stored() if metadata.index.attr_by_number(each.ino)
+        ]
         found = [
             metadata.inodes.node(record.ino)
-            for record in metadata.cache.stored()
+            for record in stored
             if record.size
             and not (self._locations.copies(record) & arenas.keys()) - excluded
             and not self._locations.is_uploaded(metadata.inodes.node(record.ino), record.version)
@@ -90,8 +94,8 @@ class Handover:
             if attr is not None and attr.nlink and attr.size:
                 found.append(ino)
         if len(metadata.cache):
-            stored = (metadata.inodes.node(record.ino) for record in metadata.cache.stored())
-            found += filter(self.has_waiting_change, {*stored} - {*found})
+            nodes = {metadata.inodes.node(record.ino) for record in stored}
+            found += filter(self.has_waiting_change, nodes - {*found})
         return found
 
     def has_waiting_change(self, ino: int) -> bool:

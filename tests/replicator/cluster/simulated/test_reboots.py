@@ -8,6 +8,7 @@ import trio
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
 from mount.control.handlers.drain import drain_before_exit
+from replicator.cluster.names.records import replace
 from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
@@ -227,5 +228,21 @@ def test_a_failed_copy_is_reported_only_until_its_node_has_rebooted():
         await writer.reboot()
         await cluster.sleep(LEASE_S)
         assert not errors()
+
+    run(story)
+
+
+def test_a_drain_does_not_wait_for_a_file_of_which_the_node_has_only_a_record():
+    async def story(cluster):
+        one, _ = await cluster.add(), await cluster.add()
+        await one.write("model.pt", b"weights")
+        await one.ask("wait", until="replicated")
+        metadata = one.parts.cluster.names.metadata
+        [record] = metadata.cache.stored()
+        with metadata.index.transaction():
+            metadata.cache.note(replace(record, ino=record.ino + 1), 1)
+        assert len(metadata.cache.stored()) == 2
+        answer = await one.ask("drain", timeout_s=5.0)
+        assert not (answer.unsaved_count or answer.timed_out)
 
     run(story)
