@@ -94,8 +94,8 @@ class Handover:
             if attr is not None and attr.nlink and attr.size:
                 found.append(ino)
         if len(metadata.cache):
-            nodes = {metadata.inodes.node(record.ino) for record in stored}
-            found += filter(self.has_waiting_change, nodes - {*found})
+            inodes = {metadata.inodes.node(record.ino) for record in stored}
+            found += filter(self.has_waiting_change, inodes - {*found})
         return found
 
     def has_waiting_change(self, ino: int) -> bool:
