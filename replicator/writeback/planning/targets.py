@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from itertools import filterfalse
 
 from fs.checkpoints.names import Group
 from fs.checkpoints.pointers import is_index, named_by_index
@@ -232,7 +233,8 @@ class StoreTargets:
             others = [file for file in target.files if units[_parent(file)] != unit]
             if pointers and await is_true_of_all(self._is_done, others):
                 entries = {group.entry for group in await self._groups_of(target)}
-                for pointer in pointers:
+                # A pointer that has passed the target goes on with the cut, which may delete what it names now.
+                for pointer in filterfalse(self._is_overtaken, pointers):
                     self._add(changes, pointer, tuple(sorted(entries)))
 
     def note_cut(self, unit: str, at_ns: int) -> None:

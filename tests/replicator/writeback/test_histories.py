@@ -29,7 +29,7 @@ from tests.support.tiers import by_tier
 
 REPOSITORY = Path(__file__).parents[3]
 INTERVAL_S = 1.0
-SEEDS = by_tier(3, 10)  # try thousands after a change of the publisher
+SEEDS = by_tier(6, 10)  # try thousands after a change of the publisher
 
 
 def make_store(kind: str, directory: Path) -> ObjectStore:

@@ -340,7 +340,12 @@ class History:
         for key, held in objects.items():
             if held.names:
                 named = self._named(objects, key, held)
-                assert any(each <= named for each in self._seen[held]), (
+                # Only an index describes its files. All pointers to one directory say the same.
+                is_index = any(name in held.names for name, _ in named)
+                alike = (
+                    [held] if is_index else [one for one in self._seen if one.names == held.names]
+                )
+                assert any(each <= named for one in alike for each in self._seen[one]), (
                     f"{key} names files that never existed together: {sorted(named)}; the filesystem had"
                     f" {[sorted(each) for each in self._seen[held]]}"
                 )
