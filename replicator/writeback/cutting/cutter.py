@@ -96,7 +96,7 @@ class Cutter:
     ) -> CutChoice | None:
         """Returns when the differences are a cut, and then cancels *meanwhile*. None: other work comes first."""
         unit, schedule, sending, reviewed = self.unit, self.schedule, None, set[KeptSeries]()
-        had_displaced = self._has_displaced()
+        had_displaced, is_caught_up = self._has_displaced(), False
         schedule.uncut.add(unit)
         try:
             self.safe.review_outdated()
@@ -118,7 +118,14 @@ class Cutter:
                 if not choice.wait_s and not self.cuts.is_urgent(unit):
                     choice = choice._replace(wait_s=self.outputs.wait_s(unit, self._has_save))
                 if not choice.wait_s:
-                    return choice
+                    remote = self.transfer.remote
+                    if remote is None or is_caught_up or not self._changes_stored_files():
+                        return choice
+                    # This node may know only some of the renames, or a deletion but not the save before it.
+                    await remote.catch_up()
+                    is_caught_up = True
+                    continue
+                is_caught_up = False
                 if sending is None and is_joined:
                     self.events.start_task(partial(meanwhile, sending := trio.CancelScope()))
                 # a recovery needs the series of the files that the running save replaces
@@ -155,11 +162,6 @@ class Cutter:
         self, choice: CutChoice, at_s: float, read_pointers: _ReadPointers
     ) -> dict[str, Difference]:
         """Returns the differences of the unit, with snapshots of the files that its job goes on writing."""
-        remote = self.transfer.remote
-        is_rotated = remote is not None and self._has_rotation()
-        if remote is not None and is_rotated:  # this node may know only some of the renames
-            await remote.catch_up()
-            await self.differences.update()
         try:
             changes = await self.snapshots.take_cut(self.claimed)
             keys = filter(changes.__contains__, {*self.differences.outputs, *self.snapshots.taken})
@@ -170,7 +172,7 @@ class Cutter:
         finally:
             if self.snapshots.is_used:
                 self.events.start_task(self.snapshots.keep)
-        is_late = (self.snapshots.is_used or is_rotated) and not choice.is_forced
+        is_late = self.snapshots.is_used and not choice.is_forced
         if is_late and self.cuts.has_saved_since(self.unit, at_s):
             self.cuts.note_lost(self.unit)
             raise CutOutdated
@@ -183,13 +185,8 @@ class Cutter:
     def _has_save(self) -> bool:
         return any(map(self._is_new_weights, self._newest()))
 
-    def _has_rotation(self) -> bool:
-        """Returns whether stored contents take the name of another stored file."""
-        copy_of = self.transfer.objects.copy_of
-        return any(
-            one.old and one.new and one.has_new_contents and copy_of(one.new.attr)
-            for one in self._newest()
-        )
+    def _changes_stored_files(self) -> bool:
+        return any(one.old and not one.is_output for one in self._newest())
 
     def _has_displaced(self) -> bool:
         return self.unit in map(self.differences.unit_of, self.differences.displaced)

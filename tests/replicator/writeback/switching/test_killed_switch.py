@@ -287,6 +287,29 @@ def test_job_resumes_from_each_state_of_the_directory(tmp_path, kind, seed):
     check_plain_directory(SavingHabit(kind, seed, **plain), tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    mostly_long(
+        list(itertools.product(("swap", "linked swap"), range(100, 130))),
+        *(("swap", 109), ("swap", 116), ("linked swap", 117), ("linked swap", 119)),
+    ),
+)
+def test_elected_node_follows_saves_without_a_pause(tmp_path, kind, seed):
+    habit = SavingHabit(kind, seed, nodes=3, last=STORED + 3, pauses_in_save=False)
+    for files in (states := play(habit, tmp_path / "store", then=drain)):
+        habit.check(files)
+    assert states
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="a forced cut stores an overtaken save under its first name")
+def test_saves_without_a_pause_leave_no_temporary_names(tmp_path):
+    for seed in range(110, 125):
+        habit = SavingHabit("linked swap", seed, nodes=3, last=STORED + 3, pauses_in_save=False)
+        (tmp_path / str(seed)).mkdir()
+        check_plain_directory(habit, tmp_path / str(seed))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["swap", "rotate"])
 def test_job_with_many_shards_resumes(tmp_path, kind):
