@@ -184,6 +184,7 @@ class Keeper:
                 if await self._absences.follow(series) and series.deaths:
                     await self._recover_after_deaths(series)
                 await self._reviewer.review(series)
+                self._expiry.end_warnings(series.record.name)
                 await self._save_notes()
                 if self._is_forgettable(series):
                     await self.site.save(series_id(series.record.name), None)

@@ -33,12 +33,15 @@ class Expiry:
         self._store = store
         self._awaited: dict[str, list[str]] = {}  # by folder: its weights without a successor
 
-    async def tidy(self) -> None:
-        records = (series.record for series in self._book.series.values())
-        undoable = {done.folder for record in records for done in record.reversals}
+    def end_warnings(self, series: str | None = None) -> None:
+        """Ends those of one series, or of all, whose job has saved again."""
         for report in self._book.notes.reports:
-            if not report.is_over and self._has_saved(report, undoable):
+            if not report.is_over and series in (None, report.series) and self._has_saved(report):
                 self._book.note_over(report)
+
+    async def tidy(self) -> None:
+        self.end_warnings()
+        undoable = self._undoable()
         top = self._names.find(ASIDE)
         if top is None or top.uid != os.getuid():
             return
@@ -53,10 +56,14 @@ class Expiry:
                 await self._names.remove_tree(folder)
                 self._awaited.pop(folder, None)
 
-    def _has_saved(self, report: RecoveryReport, undoable: set[str]) -> bool:
+    def _undoable(self) -> set[str]:
+        records = (series.record for series in self._book.series.values())
+        return {done.folder for record in records for done in record.reversals}
+
+    def _has_saved(self, report: RecoveryReport) -> bool:
         """Returns whether a job has finished a save since its recovery, or its run was removed."""
         if (
-            report.folder not in undoable
+            report.folder not in self._undoable()
             and self._names.now_ns() - report.at_ns > self._book.settle_ns
         ):
             return True  # under unknown names, nothing else shows the end of a save

@@ -91,3 +91,9 @@ def test_one_warning_names_the_save_to_load_until_the_next(name):
         assert not keeper_warnings(node.parts, "")
 
     run(story, **ALONE)
+
+
+def test_the_warning_ends_with_the_next_save_itself(monkeypatch):
+    """Otherwise it would outlive a keeper that dies before it tidies."""
+    monkeypatch.setattr("replicator.saves.keeper.TIDY_S", 3600)
+    test_one_warning_names_the_save_to_load_until_the_next("steps")
