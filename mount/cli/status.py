@@ -81,6 +81,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
 
     For a file: how safe it is. For a mountpoint: that mount. Without PATH: all mounts. For a directory store without a
     mount: its newest save, and the last heartbeat of its job. For a directory above such stores: one line for each.
+    In a cluster, FILES counts the files that this node has seen so far, so it differs between nodes.
 
     Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
     `ckptfs wait`.

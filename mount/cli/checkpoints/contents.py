@@ -28,6 +28,7 @@ PIECE_BYTES, WHOLE_BYTES = 64 << 10, 256 << 10
 READERS = 16  # files examined at once: reads from the object store take several round trips
 ALWAYS_READ, TWINS_READ = 256, 8
 _Kind = tuple[str, int]  # a name without its numbers, and a size
+UNREADABLE = "it cannot be read"
 
 
 class CannotRead(Exception):
@@ -98,7 +99,7 @@ class Contents:
         except FileNotFoundError:
             return FileVerdict("it was just removed")
         except OSError as error:
-            return CannotRead(f"it cannot be read: {error.strerror}")
+            return CannotRead(f"{UNREADABLE}: {error.strerror}")
 
     def _peek(self, path: str, offset: int, length: int) -> bytes:
         """Reads a few bytes that are not in this node's RAM, without downloading blocks or verifying a file."""
@@ -114,7 +115,7 @@ class Contents:
             self._unreachable |= answer.timed_out  # do not wait again for the next files
             pieces += answer.data
         if self._unreachable:
-            raise OSError(errno.EIO, "neither other nodes nor the store answer")
+            raise OSError(errno.EIO, "the node or the store that has it does not answer")
         return pieces
 
 

@@ -17,6 +17,7 @@ import msgspec
 from fs.checkpoints.formats import has_format
 from fs.checkpoints.records import MAX_FILES, too_many_files
 from fs.errors import CkptfsError
+from mount.cli.checkpoints.contents import UNREADABLE
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import OFFLINE, Directory, Safety, safety_of
 from mount.cli.checkpoints.late_progress import late_progress
@@ -64,6 +65,7 @@ class ListRow(NamedTuple):
     """One line of the list.
 
     complete: None if the format is unknown
+    is_unknown: the problem is only that a file cannot be read now
     entry: None for a checkpoint that consists of several files in this directory
     safety: None for entries without contents, and for directories that have more than `MAX_ADDED` entries, are too
         deep or cannot be read
@@ -80,10 +82,16 @@ class ListRow(NamedTuple):
     target: str = ""
     place: dict[str, Any] | None = None
     newest: str = ""
+    is_unknown: bool = False
 
     @property
     def name(self) -> str:
         return ", ".join(self.names)
+
+    @property
+    def verdict(self) -> str:
+        """For a row with a problem."""
+        return f"{'not known to be' if self.is_unknown else 'not'} complete: {self.problem}"
 
 
 @click.command(short_help="List checkpoints: whether complete, and how safe.")
@@ -101,9 +109,9 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     Without PATH: the working directory if it is on a mount, or else the only mount. The directory of a run shows the
     name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount.
 
-    COMPLETE: as for `ckptfs latest`; - means that the format is unknown. KEPT IN: the store, or else the memory
-    of nodes, and what becomes of the upload: it runs, is next, comes later (a rule or a newer checkpoint goes first),
-    or a rule excludes it. A checkpoint is as safe as its least safe file.
+    COMPLETE: as for `ckptfs latest`; - means that the format is unknown, and ? that a file cannot be read now.
+    KEPT IN: the store, or else the memory of nodes, and what becomes of the upload: it runs, is next, comes later (a
+    rule or a newer checkpoint goes first), or a rule excludes it. A checkpoint is as safe as its least safe file.
 
     With -v, RAM: whether this node has all files in memory; part: some of them; disk: all, but some on its local disk.
     REPLICAS: number of other nodes that have all files. STORE: yes (all files are in the store), waiting,
@@ -136,13 +144,13 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         print_json(found | job | {"entries": [_json_row(row) for row in rows]})
         return
     (_print_details if verbose and not job else _print_rows)(rows)
-    problems = [f"{row.name} is not complete: {row.problem}" for row in rows if row.problem]
+    problems = [f"{row.name} is {row.verdict}" for row in rows if row.problem]
     for text in problems[:PROBLEMS_LISTED]:
         say_wrapped(text)
     if len(problems) > PROBLEMS_LISTED:
         say(f"... and {len(problems) - PROBLEMS_LISTED} more are not complete")
     if own is not None and own.safety is not None:
-        state = f"not complete: {own.problem}" if own.problem else "complete"
+        state = own.verdict if own.problem else "complete"
         say_wrapped(f"{own.name}: {state}; {safety_text(own.safety)}")
     if verbose and not job:
         say_wrapped(f"backing files are in {run.arena}")
@@ -222,7 +230,8 @@ def _rows_of(
         names, problem = candidate.names, checkpoint.problem
         row = ListRow(names, checkpoint.safety, not problem, problem, member, is_checkpoint=True)
         place = {"paths": checkpoint.paths, "numbers": candidate.group.numbers}
-        yield row._replace(place=place | {"newer": None if only else newer})
+        place_of_row = place | {"newer": None if only else newer}
+        yield row._replace(place=place_of_row, is_unknown=checkpoint.is_unknown)
     others = {
         os.path.normpath(os.path.join(directory.relative, name)): entry
         for entry in sorted(directory.others(found), key=lambda entry: -entry.mtime_ns)
@@ -236,7 +245,8 @@ def _rows_of(
             problem = problems[path]
             is_known = bool(problem) or has_format(name)
             complete = not problem if is_known else None
-            yield ListRow([name], safety_of([entry]), complete, problem, entry)
+            row = ListRow([name], safety_of([entry]), complete, problem, entry)
+            yield row._replace(is_unknown=problem.startswith(UNREADABLE))
         elif entry.kind == "directory" and not only:
             runs += 1
             newest = directory.newest_below(path) if runs <= MAX_RUNS else ""
@@ -328,7 +338,7 @@ def _cells(row: ListRow, safety: Safety) -> list[str]:
     return [
         size_text(safety.size_bytes),
         _short_age(safety.mtime_ns),
-        {True: "yes", False: "no", None: "-"}[row.complete],
+        "?" if row.is_unknown else {True: "yes", False: "no", None: "-"}[row.complete],
         # with --verbose
         in_ram,
         str(safety.replicas or 0),

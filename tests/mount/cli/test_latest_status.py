@@ -70,6 +70,9 @@ def test_a_newer_checkpoint_that_cannot_be_read_is_not_skipped(mount, store, run
     assert (done.returncode, answer["exit_status"], answer["path"]) == (7, 7, None)
     assert "step_2: a.pt: it cannot be read" in done.stderr
     assert not os.path.lexists(run / "latest")
+    listing = mount.cli("ls", str(run)).stdout
+    assert [line.split()[3] for line in listing.splitlines()[1:3]] == ["yes", "?"]
+    assert "step_2 is not known to be complete: a.pt: it cannot be read" in listing
 
 
 def test_an_unreadable_file_matters_only_if_it_decides(run, capsys) -> None:
