@@ -110,8 +110,9 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount.
 
     COMPLETE: as for `ckptfs latest`; - means that the format is unknown, and ? that a file cannot be read now.
-    KEPT IN: the store, or else the memory of nodes, and what becomes of the upload: it runs, is next, comes later (a
-    rule or a newer checkpoint goes first), or a rule excludes it. A checkpoint is as safe as its least safe file.
+    KEPT IN: the store, or else the memory of nodes, and what becomes of the upload: it runs, is next, comes later (it
+    waits for a rule, a newer checkpoint, a node or the interval of a log), or a rule excludes it. A checkpoint is as
+    safe as its least safe file.
 
     With -v, RAM: whether this node has all files in memory; part: some of them; disk: all, but some on its local disk.
     REPLICAS: number of other nodes that have all files. STORE: yes (all files are in the store), waiting,
