@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from fs.storage.base import TEMPORARY
 from replicator.writeback.context import TransferSizes
 from tests.s3.bucket import MIB, Bucket
 from tests.support.nodes.durable_node import DurableNode
@@ -21,11 +22,21 @@ async def drained(node: DurableNode) -> None:
             await trio.sleep(0.02)
 
 
+def _temporary_keys(bucket: Bucket) -> list[str]:
+    keys = bucket.keys()
+    return [key for key in keys if key.startswith(TEMPORARY)]
+
+
 async def finished(node: DurableNode, bucket: Bucket) -> None:
     """Waits until everything is uploaded, and checks that the bucket has exactly the files of the node."""
     await drained(node)
     await node.tidied()
-    assert bucket.objects() == await node.tree()
+    with trio.fail_after(DEADLINE_S):
+        while _temporary_keys(bucket) and not node.publisher.remains.has_intents:  # noqa: ASYNC110
+            await trio.sleep(0.1)
+    # After an error, the publisher removes temporary objects much later.
+    stored = {key: data for key, data in bucket.objects().items() if not key.startswith(TEMPORARY)}
+    assert stored == await node.tree()
     assert bucket.uploads() == []
     with trio.move_on_after(DEADLINE_S):
         while (

@@ -120,7 +120,11 @@ def test_mount_and_bucket_agree_after_a_minute(seed, nodes):
                 await step(cluster, members, expected, data)
                 await cluster.sleep(rng.choice((0, 0, 3, 12)))
             if nodes > 1 and number == seed % 6:
-                await members[0].ask("wait")
+                try:
+                    await members[0].ask("wait")
+                except CkptfsError as error:  # a save lacks a file, whose name has not gone yet
+                    key, verdict, _ = str(error).split(": ")
+                    assert verdict == "lost" and key in {*THEIRS} - {*expected}
                 members.remove(elected := await cluster.elected())
                 elected.power_off()
                 members.append(await cluster.add())
