@@ -194,13 +194,14 @@ class MultipartFiles:
             return
         prefix = f"{_UPLOADS}{upload_id}/"
         with contextlib.suppress(*MISSING), self._tree.entry(prefix) as path:
-            with self._tree.directory(prefix) as upload:
-                info = _read_info(upload)
-            if info is None or info.key == key:
-                # under another ID it gets no further part, and `remove_others` finds its remains
-                removed = os.path.dirname(path) + b"/" + secrets.token_hex(16).encode()
-                os.rename(path, removed)
-                shutil.rmtree(removed, ignore_errors=True)
+            # Under another ID it gets no further part. After a crash, a second call finds it there.
+            removed = os.path.dirname(path) + b"/" + upload_id[::-1].encode()
+            with contextlib.suppress(*MISSING):
+                with self._tree.directory(prefix) as upload:
+                    info = _read_info(upload)
+                if info is None or info.key == key:
+                    os.rename(path, removed)
+            shutil.rmtree(removed, ignore_errors=True)
 
     def remove_others(self, prefix: str, upload_ids: Container[str | None]) -> None:
         """Removes the uploads below a prefix, except some. Those of other users are private."""

@@ -88,6 +88,16 @@ def test_only_an_upload_whose_start_was_interrupted_is_removed(tmp_path, monkeyp
     assert {path.name for path in uploads.iterdir()} == {started, starting}
 
 
+def test_an_interrupted_abort_can_be_repeated(tmp_path, monkeypatch):
+    store = DirectoryStore(str(tmp_path))
+    aborted, other = (store.start("a.pt", {}, 8) for _ in range(2))
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", lambda *_, **__: None)  # the worker dies here
+        store.abort("a.pt", aborted)
+    store.abort("a.pt", aborted)
+    assert os.listdir(tmp_path / ".ckptfs-tier/uploads") == [other]
+
+
 @pytest.mark.parametrize("step", ["make_staging", "create_at_home"])
 def test_a_start_that_another_node_removes_can_be_repeated(tmp_path, monkeypatch, step):
     store, other = (DirectoryStore(str(tmp_path)) for _ in range(2))
