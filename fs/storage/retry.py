@@ -29,7 +29,7 @@ from fs.storage.base import (
     is_silence,
     lacks_space,
 )
-from fs.storage.pace import Pace
+from fs.storage.pace import Pace, is_slow_down
 from fs.storage.s3.credentials import KeysPending
 from fs.threads import run_in_thread
 
@@ -41,6 +41,7 @@ REFUSED_FIRST_S, REFUSED_CAP_S = 2.0, 60.0
 LOG_EVERY_S = 60.0
 REFUSED_S = 60.0  # for how long errors may last, if silence may last for ever
 START_RETRY_S = 2.0
+START_REPEATS = 3  # of a request that a busy store has turned away
 # answers of a broken filesystem; other nodes report only the text
 _BROKEN = tuple(map(os.strerror, (errno.EIO, errno.ESTALE, errno.ESHUTDOWN, errno.ENOTCONN)))
 
@@ -97,16 +98,19 @@ def until_answered(
 ) -> T:
     """Sends a request of a mount's start: once, or with infinite patience until it is answered. Blocks.
 
-    It always waits the few seconds that show whether the machine has credentials.
+    It always waits the few seconds that show whether the machine has credentials, or whether the store is only busy.
     """
-    logged_s = -math.inf
+    logged_s, repeats = -math.inf, 0
     while True:
         try:
             return request()
         except KeysPending:
             pass
         except StoreError as error:
-            if patience_s < math.inf or not is_silence(error):
+            repeats += 1
+            is_busy = is_slow_down(str(error)) or "(HTTP 5" in str(error)
+            is_patient = patience_s == math.inf or (is_busy and repeats <= START_REPEATS)
+            if not (is_patient and is_silence(error)):
                 raise
             if time.monotonic() > logged_s + LOG_EVERY_S:
                 logged_s = time.monotonic()

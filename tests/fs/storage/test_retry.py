@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+from unittest import mock
 
 import pytest
 import trio
 import trio.testing
 
 from fs.storage.base import StoreError, StoreRefused
-from fs.storage.retry import Backoff, KeyRefused, StoreCaller
+from fs.storage.retry import Backoff, KeyRefused, StoreCaller, until_answered
 from tests.support.mock_clock import run_on_mock_clock
 
 
@@ -110,3 +111,20 @@ def test_refused_key_is_set_aside_until_it_is_due() -> None:
         assert not caller.refusal("b") and caller.troubles["b"].permanent
 
     trio.run(main, clock=trio.testing.MockClock())
+
+
+@pytest.mark.parametrize(
+    ("error", "requests"),
+    [
+        (StoreError("head: SlowDown (HTTP 503)"), 4),
+        (StoreError("put: InternalError (HTTP 500)"), 4),
+        (StoreError("put: connection refused"), 1),
+        (StoreRefused("put: NotImplemented (HTTP 501)"), 1),
+    ],
+)
+def test_a_start_repeats_only_what_a_busy_store_has_turned_away(monkeypatch, error, requests):
+    monkeypatch.setattr("fs.storage.retry.START_RETRY_S", 0)
+    request = mock.Mock(side_effect=error)
+    with pytest.raises(StoreError):
+        until_answered(request, 60, lambda: None)
+    assert request.call_count == requests
