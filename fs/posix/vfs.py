@@ -710,9 +710,18 @@ class Vfs:
                 return ino | FH_CACHED if is_loaded else ino
             if not flags & os.O_TRUNC:
                 with self.keeping_open(ino):  # another node may rewrite it meanwhile
-                    await self.hold_version(attr)
-                    return await self._open_contents(await self._download(ino), flags, op)
+                    return await self._open_contents(await self._download_to_edit(attr), flags, op)
         return await self._open_contents(attr, flags, op)
+
+    async def _download_to_edit(self, attr: Attr) -> Attr:
+        """Raises ESTALE if another node has replaced and freed this version, so that the kernel opens the new one."""
+        try:
+            await self.hold_version(attr)
+            return await self._download(attr.ino)
+        except FsError as error:
+            if error.errno == errno.EIO and self.index.node_ids.current(attr.ino) != attr.ino:
+                raise FsError(errno.ESTALE) from error
+            raise
 
     async def hold_version(self, attr: Attr) -> None:
         """Tells the nodes that have an open file's version to keep it until it is downloaded."""

@@ -207,6 +207,26 @@ def test_readers_and_writers_side_by_side_miss_no_closed_line(seed):
     run(story, seed=seed)
 
 
+@pytest.mark.parametrize("seed", seeds())
+def test_a_holder_and_a_node_that_merges_do_not_wait_for_each_other(seed):
+    async def story(cluster):
+        nodes, rng = await three_nodes(cluster), random.Random(seed)
+        await nodes[1].write(LOG, b"")
+
+        async def write(node):
+            for _ in range(30):
+                await cluster.sleep(rng.choice((0, 0, 0.002, 0.05)))
+                with trio.fail_after(60):
+                    await append(node, LOG, b"line\n")
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes * 2:
+                nursery.start_soon(write, node)
+        assert await nodes[0].read(LOG) == b"line\n" * 180
+
+    run(story, seed=seed)
+
+
 def test_appends_ask_etcd_only_now_and_then():
     async def story(cluster):
         _, b, c = await three_nodes(cluster)
