@@ -96,9 +96,9 @@ class RetryDeadline:
 def until_answered(
     request: Callable[[], T], patience_s: float, on_progress: Callable[[], None]
 ) -> T:
-    """Sends a request of a mount's start: once, or with infinite patience until it is answered. Blocks.
+    """Sends a request of a mount's start, and with infinite patience repeats it until it is answered. Blocks.
 
-    It always waits the few seconds that show whether the machine has credentials, or whether the store is only busy.
+    It always repeats it a few times if the store is busy, and waits until it knows whether the machine has credentials.
     """
     logged_s, repeats = -math.inf, 0
     while True:

@@ -194,7 +194,7 @@ class MultipartFiles:
             return
         prefix = f"{_UPLOADS}{upload_id}/"
         with contextlib.suppress(*MISSING), self._tree.entry(prefix) as path:
-            # Under another ID it gets no further part. After a crash, a second call finds it there.
+            # Under another ID it gets no further part. That ID is fixed, so a call after a crash finds the remains.
             removed = os.path.dirname(path) + b"/" + upload_id[::-1].encode()
             with contextlib.suppress(*MISSING):
                 with self._tree.directory(prefix) as upload:

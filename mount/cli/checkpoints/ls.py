@@ -90,7 +90,7 @@ class ListRow(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        """For a row with a problem."""
+        """The problem, and whether it proves that the row is incomplete."""
         return f"{'not known to be' if self.is_unknown else 'not'} complete: {self.problem}"
 
 
@@ -149,7 +149,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     for text in problems[:PROBLEMS_LISTED]:
         say_wrapped(text)
     if len(problems) > PROBLEMS_LISTED:
-        say(f"... and {len(problems) - PROBLEMS_LISTED} more are not complete")
+        say(f"... and {len(problems) - PROBLEMS_LISTED} more have problems")
     if own is not None and own.safety is not None:
         state = own.verdict if own.problem else "complete"
         say_wrapped(f"{own.name}: {state}; {safety_text(own.safety)}")
@@ -231,8 +231,8 @@ def _rows_of(
         names, problem = candidate.names, checkpoint.problem
         row = ListRow(names, checkpoint.safety, not problem, problem, member, is_checkpoint=True)
         place = {"paths": checkpoint.paths, "numbers": candidate.group.numbers}
-        place_of_row = place | {"newer": None if only else newer}
-        yield row._replace(place=place_of_row, is_unknown=checkpoint.is_unknown)
+        row = row._replace(is_unknown=checkpoint.is_unknown)
+        yield row._replace(place=place | {"newer": None if only else newer})
     others = {
         os.path.normpath(os.path.join(directory.relative, name)): entry
         for entry in sorted(directory.others(found), key=lambda entry: -entry.mtime_ns)

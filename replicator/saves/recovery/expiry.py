@@ -34,7 +34,7 @@ class Expiry:
         self._awaited: dict[str, list[str]] = {}  # by folder: its weights without a successor
 
     def end_warnings(self, series: str | None = None) -> None:
-        """Ends those of one series, or of all, whose job has saved again."""
+        """Ends the warnings about recoveries whose jobs have saved again. *series*: only for that one."""
         for report in self._book.notes.reports:
             if not report.is_over and series in (None, report.series) and self._has_saved(report):
                 self._book.note_over(report)
