@@ -203,7 +203,8 @@ class ObjectChanges:
             await self.inheritance.protect_subdirectories(key, attr)
         try:
             if new.text is not None:
-                await self.writer.put(key, new, new.text, check, unconfirmed)
+                if now is None or not await self.inheritance.inherit_owner(now, attr, check):
+                    await self.writer.put(key, new, new.text, check, unconfirmed)
             elif self._is_directory and key.endswith("/") and (old := self._renamed_from(found)):
                 await self.spares.copy(key, new, old, check)  # with its ACLs
             elif stat.S_ISDIR(attr.mode):
