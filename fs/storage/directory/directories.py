@@ -142,6 +142,8 @@ class Directories:
                 os.unlink(path)
             with if_permitted():  # scripts choose a run with `ls -t`
                 os.utime(parent, ns=(before.st_atime_ns, before.st_mtime_ns))
+            with self.lock:  # the job may have deleted the directory around it
+                self.prune(path, prefix)
 
     def _move_to_trash(self, path: bytes, *, only_if_deleted: bool = False) -> bool:
         """Leaves a directory to `sweep`. *only_if_deleted*: returns False unless all its files are deleted ones."""

@@ -5,6 +5,7 @@ import os
 import pytest
 
 from fs.storage.base import HIDDEN, MANIFESTS, OWNER_KEY, StoreFailed
+from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
 from replicator.writeback.transfer.remains import UPLOADS_KEY
 from tests.support.tiers import mostly_long
@@ -86,6 +87,17 @@ def test_only_an_upload_whose_start_was_interrupted_is_removed(tmp_path, monkeyp
     monkeypatch.setattr(store._directories, "create_at_home", create_and_sweep)
     starting = store.start("b.pt", {}, 8)
     assert {path.name for path in uploads.iterdir()} == {started, starting}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_only_a_deleted_directory_goes_with_its_staging_directory(tmp_path, is_deleted):
+    store, staged = DirectoryStore(str(tmp_path)), f"old/step/{STAGING}{'0' * 16}/"
+    for key in ("old/", "old/step/", staged):
+        store.put(key, b"", {})
+    for key in ("old/", "old/step/") if is_deleted else ():
+        store.delete(key)
+    store.remove_staged(staged, ())
+    assert (tmp_path / "old").exists() == (tmp_path / "old/step").exists() == (not is_deleted)
 
 
 def test_an_interrupted_abort_can_be_repeated(tmp_path, monkeypatch):
