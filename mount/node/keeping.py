@@ -126,6 +126,9 @@ class Keeping:
 
     async def accept(self, path: bytes) -> AcceptAnswer:
         """Tells the keeper that a user has finished saving."""
+        if self._cluster is not None and not self._cluster.names.lacks_etcd:
+            with trio.move_on_after(MARKS_S), contextlib.suppress(EtcdError):
+                await self._cluster.replicas.marks.publish()  # a closed file may still have one
         try:
             return await self.ask(AcceptRequest(path), ACCEPT_S) or AcceptAnswer()
         except CommandError:

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -505,6 +506,8 @@ class Keeper:
         *uid*: only this user's series. A save of a silent node is not finished, whatever the user thinks. Nor is one
         with files beside the path: a user may wait for one checkpoint while the job saves the next.
         """
+        with contextlib.suppress(CkptfsError):
+            await self.site.forget_closed()
         await self.until_reviewed(path)
         found = [
             series

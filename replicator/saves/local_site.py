@@ -243,6 +243,9 @@ class LocalSite:
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         return set()
 
+    async def forget_closed(self) -> None:
+        """Does nothing: `writers` is never late."""
+
     def suspect(self, arenas: Collection[int]) -> None:
         """Does nothing: there are no other arenas."""
 

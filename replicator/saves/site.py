@@ -119,6 +119,9 @@ class Site(Protocol):
     async def catch_up_writers(self) -> None:
         """Returns when the record of writers has all changes that the names show now."""
 
+    async def forget_closed(self) -> None:
+        """Removes the files from `writers` whose nodes have already reported that they are closed."""
+
     def suspect(self, arenas: Collection[int]) -> None:
         """Begins to find out whether arenas, or those that a `reader` waits for, are lost before their leases end."""
 

@@ -157,6 +157,17 @@ class ClusterSite:
         }
         for kv in kvs:
             marks[keys.parse_arena_key(kv.key)[0]] = value_of(list[OpenWriter], kv) or []
+        self._note_marks(marks)
+
+    async def forget_closed(self) -> None:
+        if known := {writer for writers in self._marks.values() for writer in writers}:
+            kvs, _ = await self._etcd.get_range(*below(WRITING))
+            # The watch may have brought newer marks meanwhile, so this answer replaces none.
+            closed = known.difference(*(value_of(list[OpenWriter], kv) or () for kv in kvs))
+            marks = self._marks.items()
+            self._note_marks({arena: [w for w in old if w not in closed] for arena, old in marks})
+
+    def _note_marks(self, marks: dict[int, list[OpenWriter]]) -> None:
         for arena, writers in marks.items():
             for writer in {*self._marks.pop(arena, ())} ^ {*writers}:
                 self._book.note_writer(writer.key)

@@ -53,6 +53,7 @@ class Network:
         self.listeners: dict[tuple[str, int], Listener] = {}
         self.etcd = EtcdServer(clock)
         self.delays_s = dict.fromkeys(LINKS, 0.0)  # of each answer
+        self.late_watches_s: dict[bytes, float] = {}  # by their first key
         self.store_hangs_until_s = 0.0  # as a hard mount does: its requests never time out
         self.weather: AmazonWeather | None = None
         self.copy_bytes_per_s = COPY_BYTES_PER_S  # in that weather
@@ -111,6 +112,8 @@ class _Watch:
         with trio.move_on_after(timeout_s):
             await self.moved.wait()
             await self._network.travel()
+            if late_s := self._network.late_watches_s.get(self.start):
+                await self._network.clock.sleep(late_s)
             while not self._is_connected():  # noqa: ASYNC110 (TCP sends it again)
                 await trio.sleep(1)
             return self.poll()

@@ -10,6 +10,7 @@ from mount.cli.checkpoints import run_status
 from mount.cli.checkpoints.ls import _kept_in
 from mount.cli.checkpoints.run_text import facts, headline
 from mount.node.cluster.roll_call import ANSWER_VALID_S
+from replicator.saves.cluster.keys import WRITING
 from tests.cluster.simulation.stories import Story, saves
 from tests.replicator.saves.recovery.simulated.test_evidence import ALONE, PAIR
 from tests.support.virtual.cluster import LEASE_S, run
@@ -298,3 +299,26 @@ def test_an_earlier_save_is_promised_only_while_it_is_kept(end, is_kept):
         assert ("an earlier save is kept" in headline(await status_of(node, "run"))[0]) == is_kept
 
     run(story, **ALONE)
+
+
+@pytest.mark.parametrize("late_s", [0, 0.1])
+@pytest.mark.parametrize("writer_index", [0, 1], ids=["elected", "other"])
+def test_a_save_outlives_its_deletion_right_after_a_wait(writer_index, late_s):
+    """The wait comes before the keeper has heard that the file is closed."""
+
+    async def story(cluster):
+        cluster.network.late_watches_s[WRITING] = late_s
+        node = [await cluster.add(), await cluster.add()][writer_index]
+        for number in range(8):
+            save = f"run{number}/step_1"
+            await node.makedirs(save)
+            fh = await node.open(f"{save}/model.pt")
+            node.append(fh, bytes(SIZE))
+            await cluster.sleep(0.3 + number * 0.007)
+            await node.close_file(fh)
+            assert not (await node.ask("wait", f"run{number}", until="replicated")).timed_out
+            await node.remove(f"{save}/model.pt")
+            await cluster.sleep(1)
+            assert node.parts.core.open_files.pins.held.retired_bytes() >= (number + 1) * SIZE
+
+    run(story, replicas=0)
