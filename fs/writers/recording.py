@@ -165,6 +165,13 @@ class OpenEntries:
         if node in self._filling:
             self._end(node, is_by_death=False)
 
+    def unfilled_by(self, writer: int) -> list[int]:
+        """Returns a process's mapped files that have holes, and whose stores the kernel may still hold back."""
+        plain = (node for node in self._filling if node in self._open_files.plain_writers)
+        return [
+            node for node in plain if self.writer_of(node) == writer and self._is_unfilled(node)
+        ]
+
     def note_exit(self, writer: int) -> None:
         """Ends the entries of a process's mappings that are not torn. Their release can come after its end."""
         finished = []

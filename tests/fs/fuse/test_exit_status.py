@@ -105,7 +105,7 @@ def test_old_kernel_in_a_container_is_reported(before_6_15):
     def in_network_namespace():
         assert libc.unshare(CLONE_NEWNET) == 0  # only this thread
         status = status_of(exit_status.ExitStatuses(), "raise MemoryError")
-        return status, ExitWatcher(MagicMock()).warnings(), check_job_crashes()
+        return status, ExitWatcher(MagicMock(), MagicMock()).warnings(), check_job_crashes()
 
     with ThreadPoolExecutor(1) as pool:
         status, (warning,), (finding,) = pool.submit(in_network_namespace).result()
@@ -119,7 +119,7 @@ def test_polling_keeps_a_status_that_proc_has_shown(before_6_15, monkeypatch, ca
     """The main loop does not run, as if the parent always were faster. None: the polling is too late as well."""
     monkeypatch.setattr(exit_status, "_open_connector", MagicMock(side_effect=PermissionError))
     caplog.set_level("INFO")
-    watcher = ExitWatcher(entries := MagicMock())
+    watcher = ExitWatcher(entries := MagicMock(), MagicMock())
 
     async def poll():
         with trio.move_on_after(0.01):
@@ -144,7 +144,7 @@ def on_rhel_8():
     def create():
         assert libc.unshare(CLONE_NEWNET) == 0
         seccomp.remove("pidfd_open")
-        return ExitWatcher(entries := MagicMock()), entries.journal
+        return ExitWatcher(entries := MagicMock(), MagicMock()), entries.journal
 
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(create).result()

@@ -1,6 +1,7 @@
 """Mappings and children that outlive the descriptor of a file, on a single mount with an object store."""
 
 import contextlib
+import ctypes
 import mmap
 import os
 import signal
@@ -18,6 +19,7 @@ from tests.support.workloads.bare_mapping import bare_mapping
 
 pytestmark = pytest.mark.mount
 SIZE = 6 << 20
+CLONE_VM = 0x100
 
 
 @pytest.fixture(scope="module")
@@ -130,6 +132,28 @@ def test_a_death_undoes_only_a_mapping_that_is_not_filled(mount, path, story, la
         files, filled = files[:-1], SIZE
     mount.cli("wait", str(path.parent))
     assert files[-1].read_bytes() == stored(mount, files[-1]) == (b"\1" * filled).ljust(SIZE, b"\0")
+
+
+def test_a_filled_mapping_stays_if_its_memory_outlives_the_process(mount, path):
+    """Whoever reads /proc/PID/maps during an exit holds that memory, and so delays its write-back."""
+    files = [path.with_name(f"step_{step}") / "weight.memmap" for step in (1, 2, 3)]
+
+    def job():
+        libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
+        for file in files:
+            file.parent.mkdir()
+            with bare_mapping(file, SIZE) as mapping:
+                mapping[:] = b"\1" * SIZE
+                if file == files[-1]:
+                    top = ctypes.byref(stack, len(stack) - 64)
+                    assert libc.clone(libc.sleep, top, CLONE_VM | signal.SIGCHLD, 2) > 0
+                    os.kill(os.getpid(), signal.SIGKILL)
+            stored(mount, file)
+
+    with pytest.raises(AssertionError, match="died"):
+        spawn(job).result()
+    mount.cli("wait", str(path.parent))
+    assert files[-1].read_bytes() == stored(mount, files[-1]) == b"\1" * SIZE
 
 
 @pytest.mark.parametrize("mode", ["wb", "w+b"])
