@@ -4,7 +4,7 @@ Each call takes effect in one or more atomic steps between its start and its end
 its path, as in Linux. `find_unexplained` follows a history in time. At the end of each call, it knows every tree that
 the calls so far can have led to (Wing and Gong, with the memoisation of Lowe).
 
-Invariants: pure; trees are immutable. A call that returns an error changes nothing.
+Invariants: pure; trees are immutable. A call that returns an error changes nothing, unless only its close fails.
 """
 
 from __future__ import annotations
@@ -390,11 +390,25 @@ class History:
 
     def _ways_of(self, call: Call, ino: int) -> list[list[Step]]:
         """Returns the sequences of steps that a call can take."""
-        if call.result == "ESTALE" and self._is_disturbed(call):
-            return [[stop_with_estale]]
+        if call.result == "ESTALE":
+            ways: list[list[Step]] = [[stop_with_estale]] if self._is_disturbed(call) else []
+            if self._loses_conflict(call):
+                ways.append([*without_starts(steps_of(call, ino))[:-1], stop_with_estale])
+            if ways:
+                return ways
         has_two_walks = call.name == "rename" and all("/" in path for path in call.args)
         orders = (False, True) if has_two_walks else (False,)
         return [without_starts(steps_of(call, ino, target_first=each)) for each in orders]
+
+    def _loses_conflict(self, call: Call) -> bool:
+        """Returns whether a new file may have been rewritten before its close, which then fails (SEMANTICS.md)."""
+        return call.name == "create" and any(
+            each.name in ("write", "overwrite")
+            and (each.args[0], each.result) == (call.args[0], None)
+            and each.start_ns < call.end_ns
+            and call.start_ns < each.end_ns
+            for each in self.calls
+        )
 
     def _is_disturbed(self, call: Call) -> bool:
         """Returns whether names were changed twice during a call: then it can fail with ESTALE (SEMANTICS.md)."""

@@ -74,6 +74,14 @@ def test_a_path_can_be_stale_if_it_changes_twice() -> None:
     assert not is_explained(*calls, ("b", 4, 6, "read", ("f",), "ESTALE"))
 
 
+def test_the_close_of_a_new_file_can_fail_only_if_another_call_has_rewritten_it() -> None:
+    create = ("a", 1, 6, "create", ("f", b"1"), "ESTALE")
+    overwrite = ("b", 2, 3, "overwrite", ("f", b"2"), None)
+    assert is_explained(create, overwrite, ("b", 7, 8, "read", ("f",), b"2"))
+    assert not is_explained(create, overwrite, ("b", 7, 8, "read", ("f",), b"1"))
+    assert not is_explained(create, ("b", 2, 3, "read", ("f",), b""))
+
+
 def test_links_and_errors() -> None:
     assert is_explained(
         ("a", 0, 1, "replace", ("f", b"1"), None),
