@@ -1,5 +1,7 @@
 """What the store itself shows, without a new mount and its recovery."""
 
+import os
+
 import pytest
 
 from tests.cluster.simulation.stories import Story, saves
@@ -119,12 +121,33 @@ def test_a_clean_end_leaves_only_the_files_of_the_job(last):
     run(story, **ALONE)
 
 
-def test_the_end_of_a_later_job_keeps_the_spare_copy_beside_half_a_save():
+@pytest.mark.parametrize("status", [0, 256])
+@pytest.mark.parametrize("home", ["", "step_3/"])
+def test_the_clean_end_of_a_later_job_frees_what_that_has_deleted(home, status):
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(saves("{0}a.pt {0}b.pt".format(home.replace("3", "#"))) + " | !0")
+        await node.umount()
+        later = Process(node := await cluster.add())
+        await cluster.sleep(5)
+        node.append(fh := await later.open(f"run/{home}a.pt", os.O_APPEND), b"x")
+        await later.close(fh)
+        await later.remove(f"run/{home}b.pt")
+        await cluster.sleep(1)
+        await later.exit(status)
+        assert not (await node.umount()).timed_out
+        assert (job.wanted[f"run/{home}b.pt"] in stored(cluster).values()) == bool(status)
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("work", ["other/notes.json !0", "<a.pt 5s -b.pt 1s !0 1s"])
+def test_the_end_of_a_later_job_keeps_the_spare_copy_beside_half_a_save(work):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
         await job.play(f"{saves('a.pt b.pt')} | a.pt 90s")
         node.power_off()
-        await Story(cluster, node := await cluster.add()).play("5s other/notes.json !0")
+        await Story(cluster, node := await cluster.add()).play(f"5s {work}")
         await node.umount()
         assert stored(cluster)["run/a.pt"] != job.wanted["run/a.pt"]
         assert job.wanted["run/a.pt"] in stored(cluster).values()
