@@ -106,7 +106,9 @@ def check_resumes_from_ram(job: Job, store: SlowDirectory, nodes: str) -> None:
     assert stored_mib(store) < SAVE_MIB and store.read_bytes == 0
     store.limit(math.inf)
     assert job.wait_for_end() == "COMPLETED"
-    assert stored_mib(store) == SAVE_MIB
+    # With proctrack/linuxproc, a signal can arrive twice. Lightning then saves again, unless the requeue comes first.
+    saves = max(1, len(job.lines("Handling auto-requeue signal")))
+    assert stored_mib(store) in (SAVE_MIB, saves * SAVE_MIB)
 
 
 def test_loop_resumes_with_the_spare_node(slurm, store):
