@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import posixpath
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
@@ -117,12 +117,6 @@ class KnownWriters:
 
     def deleter_of(self, ino: InodeNumber) -> Writer | None:
         return self.get(deletion.writer) if (deletion := self.deletion_of(ino)) else None
-
-    def deleters(self, keys: Container[str], since_ns: int) -> list[Writer]:
-        """Returns the processes that have deleted any of some names since then, whichever file had it."""
-        writes = (write for rows in self._rows.values() for write in rows.writes.values())
-        found = (one for one in writes if one.kind is Kind.DELETE and one.key in keys)
-        return self._all(sorted({one.writer for one in found if one.began_ns >= since_ns}))
 
     def last_write(self, ino: InodeNumber) -> Write | None:
         """Returns the entry of the process that has created or truncated an inode last."""

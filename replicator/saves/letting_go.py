@@ -11,8 +11,6 @@ from __future__ import annotations
 import itertools
 
 from fs.checkpoints.records import SavedFile, TierRecord, WholeSave
-from fs.checkpoints.save import Save
-from fs.writers.writes import Writer
 from replicator.saves.batches import is_true_of_all
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.site import Names, StoreSide
@@ -73,32 +71,12 @@ def _have_ended_well(series: KeptSeries, book: SeriesBook) -> bool:
     known, authors = book.writers, []
     for save in series.history.saves[-1:]:
         authors = known.authors(save.written.values())
-        if not save.is_complete and (whole := series.history.predecessor_of(save)):
-            authors = authors or _pruners(whole, series, book)
-            if not (authors and all(one.has_ended_well for one in authors)):
-                return False  # it may be half a save of an earlier mount
+        is_doubted = not save.is_complete and series.history.predecessor_of(save)
+        if is_doubted and not (authors and all(one.has_ended_well for one in authors)):
+            return False  # it may be half a save of an earlier mount
     kept = (file.ino for file in series.record.files())
     inos = itertools.islice(itertools.chain(series.spared, kept), SAMPLED_FILES)
     writers = [*authors, *filter(None, map(known.deleter_of, inos))]
     scripts = filter(None, (known.get(one.parent) for one in writers))
     is_over = bool(known.ids()) and all(one.ended_ns for one in writers)
     return is_over and not any(one.has_died for one in (*writers, *scripts))
-
-
-def _pruners(whole: Save, series: KeptSeries, book: SeriesBook) -> list[Writer]:
-    """Returns the processes that have deleted files of *whole*, such as optim.pt, and the writers beside them.
-
-    There are none if a later save has other names, or may be the work of an earlier mount.
-    """
-    known, saves = book.writers, series.history.saves[series.history.saves.index(whole) :]
-    gone = {key for save in saves for key in save.listing.files} - saves[-1].listing.files.keys()
-    if not gone or any(save.label != whole.label for save in saves):
-        return []
-    ids = set()
-    for file in (file for save in saves[1:] for file in save.written.values()):
-        if write := known.last_write(file.ino):
-            ids.add(write.writer)
-        elif file.mtime_ns < book.opened_ns and not book.is_kept(file.id):
-            return []
-    deleters = known.deleters(gone, whole.saved_ns)
-    return [*deleters, *filter(None, map(known.get, ids))] if deleters else []

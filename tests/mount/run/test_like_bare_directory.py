@@ -13,6 +13,9 @@ WORK = f"{sys.executable} -S {random_work.__file__}"
 
 def case(seed):
     marks = [] if seed == 5 else [pytest.mark.long]
+    if seed == 4:  # see test_a_clean_end_frees_what_a_job_has_deleted_beside_its_edit
+        reason = "depending on the time of an upload, a deleted file stays in the store"
+        marks.append(pytest.mark.xfail(reason=reason, strict=False, raises=AssertionError))
     return pytest.param(seed, "ab" if seed % 4 == 3 else "a", marks=marks)
 
 

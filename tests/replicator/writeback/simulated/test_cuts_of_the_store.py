@@ -121,27 +121,64 @@ def test_a_clean_end_leaves_only_the_files_of_the_job(last):
     run(story, **ALONE)
 
 
-@pytest.mark.parametrize("status", [0, 256])
-@pytest.mark.parametrize("home", ["", "step_3/"])
-def test_the_clean_end_of_a_later_job_frees_what_that_has_deleted(home, status):
+async def after_a_finished_job(cluster, words):
+    """Returns a new mount, and the files of the job."""
+    job = Story(cluster, node := await cluster.add())
+    await job.play(f"{saves(words)} | !0")
+    await node.umount()
+    node = await cluster.add()
+    await cluster.sleep(5)
+    return node, job.wanted
+
+
+async def append_to(path, process):
+    process.node.append(fh := await process.open(path, os.O_APPEND), b"x")
+    await process.close(fh)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="an append has no recorded author")
+def test_a_clean_end_frees_what_a_job_has_deleted_beside_its_edit():
     async def story(cluster):
-        job = Story(cluster, node := await cluster.add())
-        await job.play(saves("{0}a.pt {0}b.pt".format(home.replace("3", "#"))) + " | !0")
-        await node.umount()
-        later = Process(node := await cluster.add())
-        await cluster.sleep(5)
-        node.append(fh := await later.open(f"run/{home}a.pt", os.O_APPEND), b"x")
-        await later.close(fh)
-        await later.remove(f"run/{home}b.pt")
+        node, files = await after_a_finished_job(cluster, "a.pt b.pt")
+        await append_to("run/a.pt", job := Process(node))
+        await job.remove("run/b.pt")
         await cluster.sleep(1)
-        await later.exit(status)
-        assert not (await node.umount()).timed_out
-        assert (job.wanted[f"run/{home}b.pt"] in stored(cluster).values()) == bool(status)
+        await job.exit()
+        await node.umount()
+        assert files["run/b.pt"] not in stored(cluster).values()
 
     run(story, **ALONE)
 
 
-@pytest.mark.parametrize("work", ["other/notes.json !0", "<a.pt 5s -b.pt 1s !0 1s"])
+def test_the_clean_end_of_a_deleter_does_not_vouch_for_a_killed_editor():
+    async def story(cluster):
+        node, files = await after_a_finished_job(cluster, "a.pt b.pt c.pt")
+        editor, deleter = Process(node), Process(node)
+        await append_to("run/a.pt", editor)
+        await cluster.sleep(1)
+        await deleter.remove("run/c.pt")
+        await cluster.sleep(2)
+        await deleter.exit()
+        await editor.kill()
+        await cluster.sleep(5)
+        await node.umount()
+        assert files["run/a.pt"] in stored(cluster).values()
+
+    run(story, **ALONE)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="that rm looks like a user's")
+def test_a_checkpoint_outlives_the_rm_of_a_new_job_that_then_dies():
+    async def story(cluster):
+        node, files = await after_a_finished_job(cluster, "a.pt b.pt")
+        await Story(cluster, node).play("1:^0 1:-b.pt 1:!0 1s a.pt... 1s !kill 3s")
+        await node.umount()
+        assert files["run/b.pt"] in stored(cluster).values()
+
+    run(story, **ALONE)
+
+
+@pytest.mark.parametrize("work", ["other/notes.json !0", "<a.pt 5s -b.pt 1s !0 1s", "-a.pt !0 1s"])
 def test_the_end_of_a_later_job_keeps_the_spare_copy_beside_half_a_save(work):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
@@ -149,7 +186,7 @@ def test_the_end_of_a_later_job_keeps_the_spare_copy_beside_half_a_save(work):
         node.power_off()
         await Story(cluster, node := await cluster.add()).play(f"5s {work}")
         await node.umount()
-        assert stored(cluster)["run/a.pt"] != job.wanted["run/a.pt"]
+        assert stored(cluster).get("run/a.pt") != job.wanted["run/a.pt"]
         assert job.wanted["run/a.pt"] in stored(cluster).values()
 
     run(story, **ALONE)
