@@ -18,6 +18,7 @@ import trio
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.records import too_many_files
 from fs.errors import FsError
+from fs.fuse.exits import WRITE_BACK_S
 from fs.threads import in_slices
 from fs.types import ROOT_INO, Attr
 from mount.node.commands.job import Job
@@ -94,6 +95,9 @@ async def _recall_logs(node: Node, path: bytes) -> None:
 
 async def await_news_of_deaths(node: Node) -> None:
     """Waits after the death of a writer. Otherwise the keeper would accept its interrupted save as finished."""
+    with trio.move_on_after(WRITE_BACK_S + DEATH_S):
+        while node.core.kernel.has_unreported_end():  # noqa: ASYNC110
+            await trio.sleep(POLL_S / 20)
     own = node.core.own_files
     died_ns = max((ending.at_ns for ending in own.endings if ending.has_died), default=0)
     if 0 <= own.journal.now_ns() - died_ns < DEATH_S * 1e9:

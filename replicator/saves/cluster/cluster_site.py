@@ -160,12 +160,12 @@ class ClusterSite:
         self._note_marks(marks)
 
     async def forget_closed(self) -> None:
-        if known := {writer for writers in self._marks.values() for writer in writers}:
+        if before := dict(self._marks):
             kvs, _ = await self._etcd.get_range(*below(WRITING))
-            # The watch may have brought newer marks meanwhile, so this answer replaces none.
-            closed = known.difference(*(value_of(list[OpenWriter], kv) or () for kv in kvs))
-            marks = self._marks.items()
-            self._note_marks({arena: [w for w in old if w not in closed] for arena, old in marks})
+            now = {keys.parse_arena_key(kv.key)[0]: value_of(list[OpenWriter], kv) for kv in kvs}
+            # what the watch has brought meanwhile may be newer
+            same = [arena for arena, old in before.items() if self._marks.get(arena) is old]
+            self._note_marks({arena: now.get(arena) or [] for arena in same})
 
     def _note_marks(self, marks: dict[int, list[OpenWriter]]) -> None:
         for arena, writers in marks.items():

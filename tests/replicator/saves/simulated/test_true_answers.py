@@ -322,3 +322,19 @@ def test_a_save_outlives_its_deletion_right_after_a_wait(writer_index, late_s):
             assert node.parts.core.open_files.pins.held.retired_bytes() >= (number + 1) * SIZE
 
     run(story, replicas=0)
+
+
+def test_a_wait_takes_no_renamed_file_for_closed():
+    async def story(cluster):
+        elected, node = await cluster.add(), await cluster.add()
+        await elected.write("other/model.pt", bytes(SIZE))
+        await (job := Process(node)).begin("run/step_1/a.pt.tmp", bytes(SIZE))
+        await cluster.sleep(1)
+        cluster.network.late_watches_s[WRITING] = 5.0
+        await job.rename("run/step_1/a.pt.tmp", "run/step_1/a.pt")
+        await cluster.sleep(0.2)
+        await elected.ask("wait", "other", until="replicated")
+        writers = elected.parts.keeping._keeper.site.writers()
+        assert [one.key for one in writers] == ["run/step_1/a.pt"]
+
+    run(story)
