@@ -58,10 +58,11 @@ def test_wait_accepts_no_save_before_the_news_of_a_death(monkeypatch):
     node.core.own_files.journal.now_ns.return_value = now_ns = 10**12
     monkeypatch.setattr(wait, "_recall_logs", AsyncMock())
     monkeypatch.setattr(wait, "_after_other_writers", AsyncMock(return_value=WaitAnswer()))
-    for has_died in (False, True):
+    for has_died, known_s in ((False, 0), (True, 0), (True, 0.5)):
+        node.core.kernel.has_unreported_end = lambda s=known_s: trio.current_time() < s
         node.core.own_files.endings = [Ending(1, now_ns, has_died=has_died)]
         trio.run(wait.do_wait, node, WaitRequest(b""), None, clock=MockClock(autojump_threshold=0))
-    assert accepted_s == [0, wait.DEATH_S]
+    assert accepted_s == pytest.approx([0, wait.DEATH_S, 0.5 + wait.DEATH_S], abs=0.05)
 
 
 @pytest.mark.mount
