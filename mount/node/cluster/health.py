@@ -71,12 +71,12 @@ class NodeHealth:
         return lines[:MAX_LISTED]
 
     def copy_errors(self, holders: Container[str] | None = None) -> list[str]:
-        """Describes failing copies between nodes. *holders*: only copies from these nodes."""
+        """Describes failing copies between nodes. *holders*: only copies from these, not from all members."""
         return [
             f"node {name} cannot copy files from node {holder}: {reason}"
             for name, record in sorted(self._membership.members.items())
             for holder, reason in sorted(record.unreachable.items())
-            if holders is None or holder in holders
+            if holder in (self._membership.members if holders is None else holders)
         ][:MAX_LISTED]
 
     def warnings(self) -> list[str]:

@@ -232,6 +232,22 @@ def test_a_failed_copy_is_reported_only_until_its_node_has_rebooted():
     run(story)
 
 
+def test_a_failed_copy_is_not_reported_once_its_node_is_gone():
+    async def story(cluster):
+        writer, *others = [await cluster.add() for _ in range(3)]
+        member = others[0].parts.cluster
+        writer.cut(PEERS)
+        await writer.write("step_1.pt", bytes(100_000))
+        await cluster.until(member.health.copy_errors)
+        writer.power_off()
+        with trio.fail_after(3 * LEASE_S):
+            while writer.name in member.names.membership.members:
+                await member.names.membership.until_changed()
+        assert not member.health.copy_errors()
+
+    run(story)
+
+
 def test_a_drain_does_not_wait_for_a_file_of_which_the_node_has_only_a_record():
     async def story(cluster):
         one, _ = await cluster.add(), await cluster.add()
