@@ -71,7 +71,7 @@ class NodeHealth:
         return lines[:MAX_LISTED]
 
     def copy_errors(self, holders: Container[str] | None = None) -> list[str]:
-        """Describes failing copies between nodes. *holders*: only copies from these, not from all members."""
+        """Describes failing copies between nodes. *holders*: the sources to report; by default all members."""
         return [
             f"node {name} cannot copy files from node {holder}: {reason}"
             for name, record in sorted(self._membership.members.items())

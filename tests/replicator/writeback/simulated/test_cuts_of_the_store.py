@@ -186,6 +186,7 @@ def test_the_end_of_a_later_job_keeps_the_spare_copy_beside_half_a_save(work):
         node.power_off()
         await Story(cluster, node := await cluster.add()).play(f"5s {work}")
         await node.umount()
+        assert ("run/a.pt" in stored(cluster)) == ("-a.pt" not in work)
         assert stored(cluster).get("run/a.pt") != job.wanted["run/a.pt"]
         assert job.wanted["run/a.pt"] in stored(cluster).values()
 
