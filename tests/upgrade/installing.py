@@ -14,7 +14,7 @@ from mount import VERSION
 from tests.support.harness import REPO_ROOT, session_base
 
 PACKAGES = ("fs", "mount", "replicator")
-RELEASE_0_5, PREVIOUS = "45acb91", "9290999"
+RELEASE_0_5, RELEASE_0_7, PREVIOUS = "45acb91", "9290999", "964da90"
 # None: this checkout
 VERSIONS = {
     "ffa58dc": "0.1.0",
@@ -23,7 +23,8 @@ VERSIONS = {
     "7d7467c": "0.4.0",
     RELEASE_0_5: "0.5.0",
     "f8ffdca": "0.6.0",
-    PREVIOUS: "0.7.0",
+    RELEASE_0_7: "0.7.0",
+    PREVIOUS: "0.8.0",
     None: VERSION,
 }
 NO_HISTORY = "needs the git history"  # the only reason to skip a test in CI

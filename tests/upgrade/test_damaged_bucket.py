@@ -4,9 +4,8 @@ import json
 import os
 
 from tests.support.waiting import wait_until
-from tests.upgrade.installing import install
+from tests.upgrade.installing import RELEASE_0_7, install
 
-RELEASE_0_7 = "9290999"
 INDEX = "run/last/toc.index.json"
 
 

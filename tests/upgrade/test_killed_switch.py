@@ -1,4 +1,4 @@
-"""A mount of the previous release dies while it replaces a checkpoint in its bucket. This version continues the run."""
+"""A mount of release 0.7.0 dies while it replaces a checkpoint in its bucket. This version continues the run."""
 
 import pytest
 import xxhash
@@ -7,7 +7,7 @@ from tests.support.services.fault_proxy import FaultProxy
 from tests.support.services.s3_faults import black_hole
 from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
-from tests.upgrade.installing import install
+from tests.upgrade.installing import RELEASE_0_7, install
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -58,9 +58,9 @@ CASES = [(tensors, changes) for tensors in (FEW, MANY) for changes in range(1, 5
 
 
 @pytest.mark.parametrize(("tensors", "changes"), mostly_long(CASES, CASES[1]))
-def test_run_resumes_from_one_whole_save(site, tmp_path, previous, tensors, changes):
+def test_run_resumes_from_one_whole_save(site, tmp_path, tensors, changes):
     with FaultProxy(site.rgw.port) as proxy:
-        site.endpoint, site.command = proxy.url, install(tmp_path / "code", previous)
+        site.endpoint, site.command = proxy.url, install(tmp_path / "code", RELEASE_0_7)
         old = site.mount("a", "s3")
         first = save(old, 1, tensors)
         old.run("wait")

@@ -40,14 +40,13 @@ from tests.support.local_disk import is_on_disk, wait_sealed
 from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, wait_until
 from tests.upgrade.files import change, describe, expected, fill
-from tests.upgrade.installing import PREVIOUS, VERSIONS, has_history, install
+from tests.upgrade.installing import PREVIOUS, RELEASE_0_7, VERSIONS, has_history, install
 from tests.upgrade.test_restart import job
 
 pytestmark = pytest.mark.skipif(not has_history(), reason="needs the git history")
 LEASE = f"lease_s = {2 * SHORT_LEASE_S}\n"  # a restart has to fit in
 RELEASE_0_2 = "7e34fd0"  # has no habits
 RELEASE_0_4 = "7d7467c"  # the last that works beside 0.2.0
-RELEASE_0_7 = "9290999"  # the last that works beside 0.4.0
 MISUNDERSTANDING = r".*(invalid message|unexpected request|is invalid in this version).*"
 
 
