@@ -18,6 +18,13 @@ ROOT = Path(__file__).resolve().parents[2]
 # Split a part that takes more than 20 minutes on two cores. In most, a file's tests run one after another.
 LONG_PARTS = {
     "soak": "cluster/test_soak.py",
+    "healing-1": "cluster/healing/test_short_times_1.py",
+    "healing-2": "cluster/healing/test_short_times_2.py",
+    "healing-3": "cluster/healing/test_short_times_3.py",
+    "healing-4": "cluster/healing/test_short_times_4.py",
+    "healing-5": "cluster/healing/test_short_times_5.py",
+    "healing-defaults-1": "cluster/healing/test_default_times_1.py",
+    "healing-defaults-2": "cluster/healing/test_default_times_2.py",
     "restarted": "cluster/generated/test_restarted.py",
     "restarted-direct": "fs/direct/test_generated_jobs.py",
     "generated": "cluster/generated/*",

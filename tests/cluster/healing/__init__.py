@@ -1,0 +1,1 @@
+"""Five machines with `--cluster auto` and a training job, under seeded faults that nobody repairs."""

@@ -1,0 +1,11 @@
+"""The cluster heals by itself, with the default timeouts."""
+
+from __future__ import annotations
+
+from tests.cluster.healing.lib import MARKS, check_series
+
+pytestmark = MARKS
+
+
+def test_cluster_heals_and_job_resumes() -> None:
+    check_series(12, rounds=5, defaults=True)

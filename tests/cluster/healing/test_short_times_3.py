@@ -1,0 +1,14 @@
+"""The cluster heals by itself, with shortened timeouts."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.healing.lib import MARKS, check_series
+
+pytestmark = MARKS
+
+
+@pytest.mark.parametrize("seed", [5, 6])
+def test_cluster_heals_and_job_resumes(seed: int) -> None:
+    check_series(seed, rounds=10)
