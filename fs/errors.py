@@ -12,6 +12,7 @@ FAILURES = frozenset(
 
 # codes of a mount that was refused
 STORE_OWNED = "store_owned"  # another mount has a claim that has not expired
+STORE_LOST = "store_lost"  # the cluster of a starting node has lost its store; it can start again
 STORE_CHANGED = "store_changed"  # another mount has used the store since this arena was mounted
 
 

@@ -36,6 +36,7 @@ WATCH_S = JOB_RENEW_S + LOOK_S  # and a job's renewal in this one, whatever the 
 OVERDUE_S = 2 * JOB_RENEW_S + LEASE_S  # a job has missed two renewals
 SILENT_S = RENEW_S + LEASE_S  # any owner has missed one
 EXPIRED_S = VALID_S + CLOCK_SKEW_S  # any owner has stopped writing, by its own clock
+HEAL_S = 2 * RENEW_S  # a cluster without a quorum waits at least this long for silent members
 CLAIM_S = EXPIRED_S + 5 * LOOK_S  # a start waits for the expiry, and then gives up
 ELASTIC_VANISHED_S = 3 * ROLL_CALL_S  # a node's notes stay out; torchrun itself gives it up sooner
 VANISHED_S = ELASTIC_VANISHED_S + NFS_DELAY_S  # the same in other jobs, which can wait for NFS

@@ -39,6 +39,8 @@ from tests.support.tiers import LONG_VARIABLE, tier_of, tiers_in
 from tests.support.waiting import DEADLINE_S
 from tests.upgrade.installing import NO_HISTORY
 
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # also when pytest runs without tests/run.sh
+
 MOUNT_FIXTURES = {
     "lane",
     "_lane_mount",

@@ -5,12 +5,21 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
+from typing import Annotated
 
 import msgspec
 
 from fs.errors import CodedError
 from fs.safety_times import EXPIRED_S
-from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
+from fs.storage.base import (
+    ABSENT,
+    OWNER_BYTES,
+    OWNER_KEY,
+    ObjectArchived,
+    ObjectMissing,
+    ObjectStore,
+    TransferDamaged,
+)
 from fs.storage.liveness import LifeEvidence, judge_life
 from fs.storage.process import Process
 
@@ -30,6 +39,39 @@ def _booted_ns() -> int:
     return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
+class Generation(msgspec.Struct, frozen=True):
+    """One life of a cluster's own etcd. *by*: the ID of the node that has begun it. *is_ready*: nodes may use it."""
+
+    number: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
+    by: str = ""
+    is_ready: bool = True
+
+    def outdates(self, other: Generation) -> bool:
+        return self.is_ready and self.number > other.number
+
+
+class ListedNode(msgspec.Struct, frozen=True):
+    """A node with a current copy of etcd's database. *id*: "" under 0.8.0. *is_member*: of etcd; otherwise a spare."""
+
+    id: str
+    host: Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Fa-f:.]{2,45}\Z")]
+    port: Annotated[int, msgspec.Meta(ge=1, le=65532)]
+    is_member: bool = True
+
+
+class ClusterAddress(msgspec.Struct, frozen=True):
+    """How to find a cluster that runs its own etcd (mount.daemon.bootstrap.decision). It holds no secret.
+
+    *authority*: the SHA-256 of its CA certificate. *led_ns*: the last renewal by a node with a quorum, or by the node
+    that prepares the generation.
+    """
+
+    authority: str
+    generation: Generation
+    nodes: tuple[ListedNode, ...] = ()
+    led_ns: int = 0
+
+
 class Owner(msgspec.Struct, frozen=True):
     """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster.
 
@@ -43,6 +85,7 @@ class Owner(msgspec.Struct, frozen=True):
     released: bool = False
     format: int = STORE_FORMAT
     sharers: dict[str, int] = {}
+    cluster: ClusterAddress | None = None
 
     @classmethod
     def of_mount(cls, arena_id: str, run_dir: str, supervisor_pid: int) -> Owner:
@@ -106,6 +149,22 @@ def decode_owner(data: bytes) -> Owner | None:
         return msgspec.json.decode(data, type=Owner)
     except UNDECODABLE:
         return None
+
+
+def read_record(store: ObjectStore, prefix: str = "") -> tuple[Owner | None, str]:
+    """Returns the owner of a prefix, if it has a valid record, and the ETag of the record. Raises StoreError, Owned."""
+    try:
+        data, info = store.read(prefix + OWNER_KEY, OWNER_BYTES)
+    except ObjectMissing:
+        return None, ABSENT
+    except (TransferDamaged, ObjectArchived) as error:
+        info = store.head(prefix + OWNER_KEY)
+        if isinstance(error, TransferDamaged) and info.size <= OWNER_BYTES:
+            raise  # a broken connection does not show that the store is free
+        return None, info.etag
+    if not prefix:
+        require_known_format(store, data)
+    return decode_owner(data), info.etag
 
 
 def read_owner(store: ObjectStore) -> Owner:

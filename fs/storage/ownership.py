@@ -10,6 +10,8 @@ Invariants:
   write, and keep each other's files (replicator.writeback.transfer.proof). A new mount without a job, and --take-over,
   end all shares.
 - The record is replaced only if it is still the one that was read, so one of two simultaneous claims fails.
+- A cluster that heals itself has generations. Only the elected node of the record's generation changes objects, and
+  it renews the claim at the start of each term.
 - A new claim fails if a prefix above or below has a live owner. If the store is too large to search, each directory is
   checked before the first change in it.
 """
@@ -28,21 +30,16 @@ import trio
 from fs.errors import STORE_CHANGED, STORE_OWNED
 from fs.safety_times import EXPIRED_S, FENCE_S, JOB_RENEW_S, RENEW_S, RETURN_S, VALID_S
 from fs.storage.base import (
-    ABSENT,
     HIDDEN,
-    OWNER_BYTES,
     OWNER_KEY,
-    ObjectArchived,
-    ObjectMissing,
     ObjectStore,
     StoreError,
     StoreRefused,
-    TransferDamaged,
     lacks_space,
 )
 from fs.storage.liveness import Life, LifeEvidence, judge_life
 from fs.storage.nested_stores import find_nested, prefixes_above
-from fs.storage.owner import HOW_TO_READ, Owned, Owner, decode_owner, require_known_format
+from fs.storage.owner import HOW_TO_READ, Generation, Owned, Owner, decode_owner, read_record
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
@@ -98,6 +95,8 @@ class Ownership:
         self._sharers: dict[str, int] = {}  # as of the last renewal
         self._failure: StoreError | None = None
         self._has_searched_all = False
+        self._generation: Generation | None = None  # in which this node was last elected
+        self._is_due = trio.Event()
         self.created_s = time.monotonic()
         self.inherited: list[str] = []  # warnings about files that the last owner has left
         # a release waits for a renewal, and a second release for the first: the process exits after it
@@ -121,7 +120,7 @@ class Ownership:
         )
         is_new = is_new and not (self._is_owner and found and self._is_junior_to(found))
         if is_new:
-            self._require_no_nesting()
+            self.require_no_nesting()
         try:
             self._renew(found, etag)
         except StoreError:
@@ -133,11 +132,16 @@ class Ownership:
             self._renew(winner, new_etag)
         if is_new:
             try:
-                self._require_no_nesting()  # another mount may have started at the same time
+                self.require_no_nesting()  # another mount may have started at the same time
             except Owned:
                 self._release()
                 raise
         self._is_owner, self._refusal = True, ""
+
+    def begin_term(self, generation: Generation) -> None:
+        """Notes that this node was elected. While it had no quorum, another generation may have taken the store."""
+        self._generation, self._valid_until_s = generation, float("-inf")
+        self._is_due.set()
 
     def _renew(self, found: Owner | None, etag: str) -> None:
         began_s, record = time.monotonic(), self._next_record(found)
@@ -148,6 +152,10 @@ class Ownership:
     def _next_record(self, found: Owner | None) -> Owner:
         """Returns the record that follows a claimable one."""
         me = msgspec.structs.replace(self._me, renewed_ns=time.time_ns())
+        if found is not None and found.id == me.id and (address := found.cluster) is not None:
+            if self._generation is not None:
+                address = msgspec.structs.replace(address, led_ns=me.renewed_ns)
+            return msgspec.structs.replace(me, cluster=address)
         if found is None or not self._is_job:
             return me
         mine = msgspec.structs.replace(me, sharers=found.sharers)
@@ -181,6 +189,10 @@ class Ownership:
 
     def _require_claimable(self, found: Owner | None) -> None:
         store = self._store.describe()
+        if found is not None and self._is_superseded(found):
+            raise Owned(
+                f"{store}: other nodes have restarted the cluster's etcd; this node follows them by itself"
+            )
         if found is not None and found.id != self._me.id:
             if self._may_share(found):
                 if not self._rival:
@@ -203,7 +215,14 @@ class Ownership:
                     STORE_CHANGED,
                 )
 
-    def _require_no_nesting(self) -> None:
+    def _is_superseded(self, found: Owner) -> bool:
+        """Returns whether this node was elected by an etcd that its cluster has given up."""
+        if found.id != self._me.id or found.cluster is None or self._generation is None:
+            return False
+        recorded = found.cluster.generation
+        return recorded != self._generation and not self._generation.outdates(recorded)
+
+    def require_no_nesting(self) -> None:
         """Raises Owned if a prefix above or below the store has a live owner."""
         for url, data in self._store.owners_above().items():
             self._require_gone(url, decode_owner(data))
@@ -225,23 +244,13 @@ class Ownership:
             )
 
     def _read(self, prefix: str = "") -> tuple[Owner | None, str]:
-        """Returns the owner of a prefix, if it has a valid record, and the ETag of the record."""
-        try:
-            data, info = self._store.read(prefix + OWNER_KEY, OWNER_BYTES)
-        except ObjectMissing:
-            return None, ABSENT
-        except (TransferDamaged, ObjectArchived) as error:
-            info = self._store.head(prefix + OWNER_KEY)
-            if isinstance(error, TransferDamaged) and info.size <= OWNER_BYTES:
-                raise  # a broken connection does not show that the store is free
-            return None, info.etag
-        if not prefix:
-            require_known_format(self._store, data)
-        return decode_owner(data), info.etag
+        return read_record(self._store, prefix)
 
     def _release(self) -> None:
         self._valid_until_s = float("-inf")
         found, etag = self._read()
+        if found is not None and self._is_superseded(found):
+            return
         if found is not None and found.id == self._me.id:
             found = msgspec.structs.replace(self._next_record(found), released=True)
         elif found is None or self._me.id not in found.sharers:
@@ -251,10 +260,11 @@ class Ownership:
     async def run(self, is_active: Callable[[], bool] = lambda: True) -> None:
         """Renews the claim until cancelled. *is_active*: whether this node renews the claim of its cluster."""
         while True:
-            if not is_active():
-                await trio.sleep(RETRY_S)
+            if not (is_active() or self._is_due.is_set()):
+                with trio.move_on_after(RETRY_S):
+                    await self._is_due.wait()
                 continue
-            wait_s = JOB_RENEW_S if self._is_job else RENEW_S
+            wait_s, self._is_due = JOB_RENEW_S if self._is_job else RENEW_S, trio.Event()
             try:
                 async with self._writing:
                     await run_in_thread(self.claim, abandon_on_cancel=True)
@@ -267,7 +277,8 @@ class Ownership:
             except StoreError as error:
                 self._failure = error
                 wait_s = REFUSED_RETRY_S if isinstance(error, StoreRefused) else RETRY_S
-            await trio.sleep(wait_s)
+            with trio.move_on_after(wait_s):
+                await self._is_due.wait()
 
     async def release(self) -> None:
         """Releases the claim, so that another mount can take the store at once."""

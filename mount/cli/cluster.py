@@ -315,5 +315,7 @@ def _wait_for_checkpoints(run: run_dir.RunDir) -> None:
 
 def _state_of(run: run_dir.RunDir) -> StateDir:
     if (report := agent_report(run)) is None:
-        raise CkptfsError(f"{run.mountpoint()}: not mounted with --new-cluster or --join")
+        raise CkptfsError(
+            f"{run.mountpoint()}: not mounted with --new-cluster or --join, or with --cluster auto"
+        )
     return StateDir(Path(report["state_dir"]))

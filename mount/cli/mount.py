@@ -14,12 +14,13 @@ import shutil
 import signal
 import textwrap
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from fs.errors import CkptfsError
+from fs.errors import STORE_LOST, CkptfsError, CodedError
 from mount import lifecycle
 from mount.cli.status import agent_report, report_lines, report_of
 from mount.cli.unsaved import unsaved_line
@@ -42,6 +43,7 @@ from mount.console.output import (
     worker_timeout_option,
 )
 from mount.console.progress import ProgressBar
+from mount.daemon.supervision.systemd import Notifier
 from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.calls import ask_worker
@@ -60,8 +62,9 @@ SECTIONS = {
     "Common options": "--durable --size --config --read-only",
     "A local disk": "--disk --disk-size",
     "Connection to S3": "--s3-endpoint --s3-region --s3-profile",
-    "Create or join a cluster": "--new-cluster --join --token-file --token-ttl --state-dir --port --etcd-quota",
-    "Use an etcd of your own": "--cluster --tls --insecure-loopback",
+    "A cluster": "--cluster --state-dir --port --etcd-quota",
+    "A cluster with tokens": "--new-cluster --join --token-file --token-ttl",
+    "With an etcd of your own": "--tls --insecure-loopback",
     "A node of any cluster": "--node --replicas --domain --listen",
     "Permissions": "--mode --owner --noexec",
     "If the mount is refused": "--nonempty --set-aside --take-over",
@@ -160,9 +163,11 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
 @_option("--port PORT", "First of four ports (default: 9470); 0: any free ones.", type=int)
 @_option("--etcd-quota SIZE", "Size limit of etcd's database (default: unchanged; 2GiB at first).")
 @_option(
-    "--cluster URL", "Join a cluster with your own etcd: etcds://HOST:PORT[,HOST:PORT][/NAME]."
+    "--cluster CLUSTER",
+    "auto: join the cluster of --durable, or found it; the same on every node. With an etcd of your own: "
+    "etcds://HOST:PORT[,HOST:PORT][/NAME].",
 )
-@_option("--node NAME", "Name of this node (default with --new-cluster or --join: the host name).")
+@_option("--node NAME", "Name of this node (default, except with your own etcd: the host name).")
 @click.option(
     "--domain",
     multiple=True,
@@ -217,7 +222,7 @@ def mount(
 
     S3 credentials come from the standard AWS chain (environment, ~/.aws/credentials, instance role).
 
-    Example: ckptfs mount /ckpt --durable s3://my-bucket/run-7
+    Example: ckptfs mount /ckpt --durable s3://my-bucket/team --cluster auto
     """
     given = _load(config_path, flags)
     enrolment = _enrolment(mountpoint, given)
@@ -237,31 +242,21 @@ def mount(
         else:
             say(f"{mountpoint}: the settings are valid; nothing was mounted")
         return
-    with contextlib.ExitStack() as stack:
-        if enrolment is not None:
-            lifecycle.prepare_mountpoint(mountpoint, nonempty)
-            loaded = stack.enter_context(enrolment.enrolled(given))
-            loaded.check_complete()
-            if foreground and not as_json:
-                _say_how_to_join(mountpoint, enrolment)
-        # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
-        signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
-        bar = stack.enter_context(ProgressBar("mounting", quiet=as_json or foreground))
-        lane = lifecycle.mount(
+    if enrolment is not None:
+        lifecycle.prepare_mountpoint(mountpoint, nonempty)
+    with ProgressBar("mounting", quiet=as_json or foreground) as bar:
+        tell = _WaitReport(bar.show_step, foreground=foreground).tell
+        lane = mount_node(
             mountpoint,
-            loaded,
+            given,
+            enrolment and enrolment._replace(takes_over=take_over, on_waiting=tell),
             foreground=foreground,
             nonempty=nonempty,
             set_aside=set_aside,
             take_over=take_over,
-            state_dir=None if enrolment is None else enrolment.state.path,
             on_waiting=bar.show_step,
+            is_quiet=as_json,
         )
-    if enrolment is not None and enrolment.token_file is not None:
-        try:
-            enrolment.state.deliver_token(enrolment.token_file)
-        except CkptfsError as error:
-            say_warnings([f"{error}; `ckptfs token` writes a new token"])
     if as_json:
         node = {} if enrolment is None else enrolment.describe()
         print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane} | node)
@@ -272,6 +267,81 @@ def mount(
         say_wrapped(text, colour, err=bool(colour))
     if enrolment is not None:
         _say_how_to_join(mountpoint, enrolment)
+
+
+def mount_node(
+    mountpoint: str,
+    given: loader.LoadedSettings,
+    enrolment: Enrolment | None,
+    *,
+    foreground: bool = False,
+    nonempty: bool = False,
+    set_aside: bool = False,
+    take_over: bool = False,
+    on_waiting: Callable[[str], None] = lambda message: None,
+    is_quiet: bool = True,
+) -> str:
+    """Finds the node's cluster, mounts, and returns the lane. Raises CkptfsError."""
+    start = partial(
+        lifecycle.mount, mountpoint, foreground=foreground, nonempty=nonempty, on_waiting=on_waiting
+    )
+    if enrolment is None:
+        # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
+        signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
+        return start(given, set_aside=set_aside, take_over=take_over)
+    from mount.leftovers.rescue import rescue_other_cluster  # slow to import
+
+    run = run_dir.RunDir(given.settings.name or run_dir.default_name(os.path.realpath(mountpoint)))
+    while True:
+        try:
+            with enrolment.enrolled(given) as loaded:
+                loaded.check_complete()
+                if not set_aside and (
+                    text := rescue_other_cluster(run, enrolment.state.config().cluster_id)
+                ):
+                    say_warnings([text] if foreground else [])  # otherwise the status shows it
+                if foreground and not is_quiet:
+                    _say_how_to_join(mountpoint, enrolment)
+                signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
+                # with a known cluster, the enrolment has claimed the store
+                takes_over = take_over and not enrolment.state.config().cluster_id
+                lane = start(
+                    loaded,
+                    set_aside=set_aside,
+                    take_over=takes_over,
+                    state_dir=enrolment.state.path,
+                )
+                break
+        except CodedError as error:
+            if error.code != STORE_LOST:
+                raise
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, lifecycle.STOP_SIGNALS)
+            enrolment = enrolment._replace(takes_over=False)
+    if enrolment.token_file is not None:
+        try:
+            enrolment.state.deliver_token(enrolment.token_file)
+        except CkptfsError as error:
+            say_warnings([f"{error}; `ckptfs token` writes a new token"])
+    return lane
+
+
+class _WaitReport:
+    """Tells why a node waits for its cluster: on a terminal through *show*, and in the *foreground* to the log."""
+
+    def __init__(self, show: Callable[[str], None], *, foreground: bool) -> None:
+        self._show = show
+        self._foreground = foreground
+        self._systemd = Notifier(enabled=foreground, environ=dict(os.environ))
+        self._said: set[str] = set()
+
+    def tell(self, reason: str) -> None:
+        self._show(reason)
+        self._systemd.notify(
+            f"EXTEND_TIMEOUT_USEC={round(lifecycle.READY_TIMEOUT_S * 1e6)}", f"STATUS={reason}"
+        )
+        if self._foreground and reason not in self._said:
+            self._said.add(reason)
+            say(f"ckptfs: {reason}", err=True)
 
 
 def _load(config_path: Path | None, flags: dict[str, Any]) -> loader.LoadedSettings:
@@ -293,16 +363,18 @@ def _load(config_path: Path | None, flags: dict[str, Any]) -> loader.LoadedSetti
 
 
 def _enrolment(mountpoint: str, loaded: loader.LoadedSettings) -> Enrolment | None:
-    """Returns None without `new_cluster` and `join`. Raises ConfigError for settings that need one of them."""
+    """Returns None unless the cluster runs its own etcd. Raises ConfigError for settings that need that."""
     used, origins = loaded.settings, loaded.origins
     loaded.check_consistent()
     if origins.get("token_ttl_s") == "--token-ttl" and not used.new_cluster:
         raise settings.ConfigError("--token-ttl needs --new-cluster; or see `ckptfs token --help`")
-    if not (used.new_cluster or used.join):
+    if not used.runs_etcd:
         for key in ("token_file", "state_dir", "port", "etcd_quota"):
             if getattr(used, key) not in (None, ""):
                 named = origins[key] if origins[key][:2] == "--" else f"{origins[key]}: {key}"
-                raise settings.ConfigError(f"{named} needs --new-cluster or --join")
+                raise settings.ConfigError(
+                    f"{named} needs --new-cluster or --join, or --cluster auto"
+                )
         return None
     from mount.daemon.bootstrap.enrolment import Enrolment  # slow to import
     from mount.daemon.bootstrap.state_dir import StateDir
@@ -392,8 +464,8 @@ def umount(
     uploaded. They are listed and stay in RAM, and the next mount continues the upload.
 
     --discard frees the memory, but fails while a file is not in the store. --discard-skipped also erases files
-    that a rule excludes from the upload, except in a cluster. --discard --force erases everything. After --new-cluster
-    or --join, --discard also deletes the node's state directory.
+    that a rule excludes from the upload, except in a cluster. --discard --force erases everything. If the cluster
+    runs its own etcd, --discard also deletes the node's state directory.
 
     Example: ckptfs umount /ckpt --drain-timeout 5m
     """

@@ -43,7 +43,7 @@ from mount.protocol.calls import ask_worker
 from mount.protocol.requests import StatusRequest, TopRequest
 from mount.system import mounts, run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
-from mount.system.shared_state import AGENT_FILE
+from mount.system.shared_state import AGENT_FILE, RESCUE_FILE
 
 if TYPE_CHECKING:
     from mount.cli.checkpoints.run_status import RunStatus
@@ -275,11 +275,14 @@ def report_of(
         report["error"] = str(error)
     if (agent := agent_report(run)) is not None:
         report["bootstrap"] = agent
+        for note in sorted(run.path.parent.glob(f"{run.name}{run_dir.ASIDE}*/{RESCUE_FILE}")):
+            with contextlib.suppress(OSError):  # it is private
+                report["warnings"] = [*report.get("warnings", ()), note.read_text()]
     return report
 
 
 def agent_report(run: run_dir.RunDir) -> dict[str, Any] | None:
-    """Returns the last status of a node that was mounted with --new-cluster or --join; None for other mounts."""
+    """Returns the last status of a node whose cluster runs its own etcd; None for other mounts."""
     with contextlib.suppress(OSError, ValueError):
         return dict(json.loads((run.path / AGENT_FILE).read_bytes()))
     return None

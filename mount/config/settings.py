@@ -26,6 +26,7 @@ from fs.storage.options import InvalidStoreOption, S3Options, check_url
 from mount.system.exit_status import EXIT_USAGE
 
 DEFAULT_NAME = "default"
+AUTO = "auto"  # as `cluster`: the nodes find each other through the store
 DEFAULT_PORT = 2379
 DEFAULT_SIZE = "50%"
 DEFAULT_DISK_SIZE = "80%"
@@ -47,7 +48,7 @@ def parse_cluster(url: str) -> tuple[list[tuple[str, int]], str]:
     if "://" in rest:
         raise ConfigError(f"cluster {url!r}: all endpoints must have the same scheme: {_FORM}")
     if scheme not in SCHEMES or not separator:
-        raise ConfigError(f"cluster {url!r}: {_FORM}")
+        raise ConfigError(f"cluster {url!r}: {_FORM}; or auto, without an etcd of your own")
     hosts, slash, name = rest.partition("/")
     if slash and not _NAME.fullmatch(name):
         raise ConfigError(
@@ -196,7 +197,10 @@ DESCRIPTIONS = {
         "scrub_period_s": "shortest time between two checks of the same file; 1 to 31622400",
     },
     "The cluster": {
-        "cluster": "the cluster's etcd and name: `etcds://HOST:PORT[,HOST:PORT][/NAME]`, or `etcd://` without TLS",
+        "cluster": (
+            "`auto`: join the cluster of the store, or found it. With an etcd of your own: "
+            "`etcds://HOST:PORT[,HOST:PORT][/NAME]`, or `etcd://` without TLS"
+        ),
         "node": "name of this node in the cluster",
         "domain": "failure domain: `zone`, `rack` and `host`; replicas go to others. As a variable: `rack=r1,zone=a`",
         "listen": "address for other nodes: `HOST[:PORT]`, where HOST may be an interface or a subnet; "
@@ -221,7 +225,7 @@ DESCRIPTIONS = {
         ),
     },
     "A cluster that runs its own etcd": {
-        "new_cluster": "create a cluster, or mount its first node again. The flag `--join` overrides it",
+        "new_cluster": "create a cluster with a token, or join that of the store again. The flag `--join` overrides it",
         "join": "join the cluster of the node at `HOST[:PORT]`. The flag `--new-cluster` overrides it",
         "token_file": "absolute path of the token for `join`; `new_cluster` writes it (default: in `state_dir`)",
         "token_ttl_s": "how long the token of `new_cluster` is valid (default: 24 hours); 0: until it is replaced",
@@ -367,7 +371,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             if key not in known:
                 raise ConfigError(f"[s3]: unknown key {key!r}; known keys: {', '.join(known)}")
         msgspec.convert(self.s3, S3Options)
-        if self.cluster:
+        if self.cluster not in ("", AUTO):
             parse_cluster(self.cluster)
         check_node(self.node, self.domain)
         if self.listen:
@@ -390,6 +394,11 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         if part_bytes > MAX_PART_BYTES or text.strip().endswith("%"):
             raise ConfigError(f"part_size {text!r}: write 5MiB to 64MiB")
         return part_bytes
+
+    @property
+    def runs_etcd(self) -> bool:
+        """Whether these settings, as a user gives them, ask for a cluster that runs its own etcd."""
+        return self.cluster == AUTO or self.new_cluster or bool(self.join)
 
     def join_address(self) -> tuple[str, int] | None:
         """Returns host and port of `join`, or None. Raises ConfigError."""
@@ -417,6 +426,9 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             )
         if self.new_cluster and self.join:
             raise ConfigError("new_cluster and join contradict each other: choose one")
+        if self.cluster == AUTO and (self.new_cluster or self.join):
+            key = "join" if self.join else "new_cluster"
+            raise ConfigError(f"{key} is for a cluster with tokens: remove it, or cluster auto")
         if self.tls and self.insecure_loopback:
             raise ConfigError("tls and insecure_loopback contradict each other: choose one")
         paths = [(number, rule.path) for number, rule in enumerate(self.rules, 1)]
@@ -472,9 +484,13 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     def missing(self) -> Iterator[tuple[str, str]]:
         """Yields (key, error) for missing settings that a mount needs. A file for several nodes can leave them out."""
         set_durable = "set durable (--durable s3://BUCKET/PREFIX)"
-        set_cluster = "set cluster (--cluster etcds://HOST:PORT)"
+        set_cluster = "set cluster (--cluster auto, or --cluster etcds://HOST:PORT)"
         if self.disk_size != DEFAULT_DISK_SIZE and not self.disk:
             yield "disk", "disk_size is set, but disk is not: set disk (--disk DIR)"
+        if self.cluster == AUTO:
+            if not self.durable:
+                yield "durable", f"cluster auto finds its nodes through the store: {set_durable}"
+            return
         if self.join and not self.cluster:
             return  # the cluster has the rest
         for number, rule in enumerate(self.rules, 1):

@@ -19,7 +19,14 @@ from typing import Any
 from fs.policy.durations import parse_duration_s
 from fs.policy.rules import Rule
 from fs.storage.options import S3Options
-from mount.config.settings import MIN_PART_BYTES, ConfigError, Settings, parse_domains, parse_size
+from mount.config.settings import (
+    AUTO,
+    MIN_PART_BYTES,
+    ConfigError,
+    Settings,
+    parse_domains,
+    parse_size,
+)
 
 BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True)
 BOOLEANS |= dict.fromkeys(("0", "false", "no", "off"), False)
@@ -120,6 +127,8 @@ def _store_url(text: str) -> str:
 
 def _cluster_url(text: str) -> str:
     """Also reads endpoints as etcdctl takes them. Endpoints with and without TLS cannot be mixed."""
+    if text.lower() == AUTO:
+        return AUTO
     endpoints = [endpoint.strip().rpartition("://") for endpoint in text.strip(",").split(",")]
     schemes = {_ETCD_SCHEMES.get(scheme.lower()) for scheme, _, _ in endpoints if scheme}
     if len(schemes) != 1 or None in schemes:

@@ -13,6 +13,7 @@ Invariants:
   job (mount.daemon.supervision.standby).
 - A job's supervisor obeys no signal of the scheduler, and gives a worker any time to start.
 - The port for other nodes stays open between two workers, so a refused connection shows that the mount has ended.
+- If the node's cluster has lost its store, the mount dies, and is made again (mount.cli.remount).
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
 - On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
   until the successor serves, and takes over if the successor fails.
@@ -31,11 +32,13 @@ import os
 import resource
 import select
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+from fs.errors import STORE_LOST
 from fs.fuse.takeover import may_lose_write
 from fs.syscalls import libc
 from mount.daemon.supervision.agent_process import AgentProcess
@@ -107,6 +110,7 @@ class Supervisor:
         self.lane = ""
         self.mounted = False  # and answering requests
         self.is_state_saved = True
+        self.is_abandoned = False
         self.worker_deaths = 0
         self.failures = 0  # since a worker last served
         self.retry_at_s: float | None = None
@@ -304,6 +308,8 @@ class Supervisor:
                 self.pool.kill_all()
                 return 1
             self.agent.tick(now_s)
+            if self.agent.loss:
+                return self._abandon()
             has_ended = self.shutdown.is_detached or self.shutdown.is_in_last_drain
             if self.mounted and not (has_ended or self.shutdown.is_handed_over):
                 self.store.give(self.device_fd)
@@ -538,6 +544,22 @@ class Supervisor:
         """Returns whether files are copied elsewhere, which a worker should complete before it stops."""
         return bool(self.config["cluster"] or self.config["durable"])
 
+    def _abandon(self) -> int:
+        """Ends the mount of a cluster that has lost its store. It stays dead, so that no job saves below it."""
+        log.error("%s; calls fail until this node has mounted again", self.agent.loss)
+        self.start_report.fail(self.agent.loss, STORE_LOST)
+        self.pool.kill_all()
+        is_ending = self.shutdown.is_draining or self.shutdown.is_in_last_drain
+        if is_ending or self.shutdown.is_detached or not self.mounted:
+            self.mounted = self.mounted or is_ending  # its files stay for the next mount
+            self.pool.active = None
+            return self._finish()
+        for name in ("control.sock", "state.json"):
+            (self.run_dir / name).unlink(missing_ok=True)
+        os.close(self.device_fd)
+        self.is_abandoned = True
+        return 1
+
     def _finish(self) -> int:
         self.standby.stop()
         is_leaving = self._has_copies() and not self.shutdown.is_handed_over
@@ -575,7 +597,10 @@ def main() -> int:
         await_takeover(settings["inherited"])
     supervisor = Supervisor(settings)
     try:
-        return supervisor.run()
+        status = supervisor.run()
+        if supervisor.is_abandoned and not settings["foreground"]:  # otherwise systemd restarts it
+            subprocess.Popen(settings["remount_argv"], stdin=subprocess.DEVNULL)
+        return status
     except Exception:
         if supervisor.standby.is_running:
             log.exception("supervisor crashed")

@@ -26,8 +26,8 @@ _PEER_ADVICE = "give etcd an https peer URL and --peer-client-cert-auth (docs/se
 
 
 def check_etcd_program(settings: Settings | None) -> list[DoctorFinding]:
-    """Checks the program that --new-cluster and --join run. Its lack is a failure if *settings* have one of them."""
-    name, is_needed = "etcd program", bool(settings and (settings.new_cluster or settings.join))
+    """Checks the program that a cluster runs as its own etcd. Its lack is a failure if *settings* ask for that."""
+    name, is_needed = "etcd program", bool(settings and settings.runs_etcd)
     if settings and settings.cluster and not is_needed:
         return []
     try:

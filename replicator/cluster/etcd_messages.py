@@ -117,7 +117,7 @@ class Method(NamedTuple):
 
 _KEY, _RANGE_END = (1, bytes), (2, bytes)
 _HEADER = 1, MessageType(member_id=(2, int), revision=(3, int))
-_KV = MessageType(key=_KEY, mod_revision=(3, int), value=(5, bytes))
+_KV = MessageType(key=_KEY, mod_revision=(3, int), value=(5, bytes), lease=(6, int))
 _RANGE = MessageType(
     key=_KEY,
     range_end=_RANGE_END,

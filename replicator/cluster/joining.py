@@ -112,6 +112,17 @@ def require_same_node(identity: Identity, me: JoinRequest) -> None:
             )
 
 
+def cluster_creation(created: ClusterRecord, *, is_restored: bool = False) -> Txn:
+    """Returns the transaction that creates a cluster, unless etcd has one."""
+    txn = Txn().require_absent(FORMAT_KEY).put(FORMAT_KEY, encode(created))
+    for key, value in root_record(os.getuid(), os.getgid(), time.time_ns()).items():
+        txn.put(key, encode(value))
+    if is_restored:  # the nodes restore the namespace, without files that were deleted
+        return txn.put(IMPORTED_KEY, b"done")
+    # otherwise replicator.cluster.names.restoring writes it
+    return txn.put(HISTORY_KEY, encode(HistoryRecord(uuid.uuid4().hex[:12])))
+
+
 async def _find_or_create(etcd: Etcd, cluster_id: str | None) -> ClusterRecord:
     """Reads the cluster's record, or creates the cluster.
 
@@ -119,13 +130,7 @@ async def _find_or_create(etcd: Etcd, cluster_id: str | None) -> ClusterRecord:
     cluster is created again with the same id.
     """
     created = ClusterRecord(FORMAT, cluster_id or uuid.uuid4().hex)
-    txn = Txn().require_absent(FORMAT_KEY).put(FORMAT_KEY, encode(created))
-    for key, value in root_record(os.getuid(), os.getgid(), time.time_ns()).items():
-        txn.put(key, encode(value))
-    if cluster_id is None:  # otherwise replicator.cluster.names.restoring writes it
-        txn.put(HISTORY_KEY, encode(HistoryRecord(uuid.uuid4().hex[:12])))
-    else:  # the nodes restore the namespace, without files that were deleted
-        txn.put(IMPORTED_KEY, b"done")
+    txn = cluster_creation(created, is_restored=cluster_id is not None)
     txn.get(FORMAT_KEY, on_failure=True)
     result = await etcd.txn(txn)
     if result.succeeded:

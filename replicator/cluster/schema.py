@@ -16,6 +16,8 @@
     _unlisted                 instead of that: they are imported when used (writeback.cluster.directory_import)
     _summary                  files of the whole cluster without enough replicas (replicator.replicas.report)
     _era                      HistoryRecord: changes when lost data is restored (replicator.cluster.names.restoring)
+    _fork/<name of an era>    the last revision of that history which this etcd has, after a cluster has healed itself
+    _generation               Generation (fs.storage.owner) of a cluster that heals itself
     _witness/<node>           shows a node that etcd has lost data (replicator.cluster.names.offline.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
@@ -192,11 +194,13 @@ def decode(kind: type[T], key: bytes, value: bytes) -> T:
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
 UNLISTED_KEY = b"_unlisted"
 WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
-RULES_KEY, OWNER_ID_KEY = b"_rules", b"_owner"
+RULES_KEY, OWNER_ID_KEY, GENERATION_KEY = b"_rules", b"_owner", b"_generation"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
 # key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
-UPLOADS, HEARTBEATS = b"_upload/", b"_heartbeat/"
+UPLOADS, HEARTBEATS, FORKS = b"_upload/", b"_heartbeat/", b"_fork/"
+# values of WRITER_KEY: any node may be elected at once; no node may be elected yet
+NOBODY, GATE = b"", b"@starting"
 
 
 class NodeId(NamedTuple):

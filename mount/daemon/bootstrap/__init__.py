@@ -1,1 +1,1 @@
-"""Clusters that run their own etcd and certificate authority: `ckptfs mount --new-cluster` and `--join`."""
+"""Forms and heals clusters that run their own etcd and certificate authority. Start with decision.py."""

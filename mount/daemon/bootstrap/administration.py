@@ -72,7 +72,7 @@ def has_quorum(state: StateDir) -> bool:
 
 async def _quorum(state: StateDir) -> list[plan.EtcdMember]:
     """Returns the voters; nothing without a quorum."""
-    roster = Roster(state.tls, state.config().address)
+    roster = Roster(state.tls, state.config().address, lambda: state.config().generation)
     for _ in range(QUORUM_ATTEMPTS):
         try:
             return plan.voters((await roster.read()).members)
@@ -82,9 +82,11 @@ async def _quorum(state: StateDir) -> list[plan.EtcdMember]:
 
 
 async def _recover_unmounted(state: StateDir) -> None:
+    from mount.daemon.bootstrap import succession  # slow to import
+
     etcd = EtcdProcess(state)
     try:
-        await recovery.recover(state, etcd)
+        await succession.recover_on_request(state, etcd)
     finally:
         await etcd.stop()
 

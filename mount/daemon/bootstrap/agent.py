@@ -1,8 +1,9 @@
-"""The agent: the process beside the workers of a node that runs etcd, admits nodes and renews the certificate.
+"""The agent: the process beside the workers of a node. It runs etcd, admits nodes, and heals the cluster.
 
 Invariants:
 - The supervisor starts it before the first worker opens anything, and again if it dies. It exits with the supervisor.
-- An error never ends it after the start. Each round compares the state of etcd with its own, and repeats.
+- Only the loss of the store ends it after the start; the supervisor then ends the mount.
+- Each round compares the state of etcd with its own, and repeats.
 - It leaves etcd only when the supervisor asks, after the last worker has left the cluster.
 - It writes AGENT_FILE in the run directory, for `ckptfs status`. That file has no secret.
 """
@@ -19,20 +20,27 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import trio
 
-from fs.errors import CkptfsError
-from mount.daemon.bootstrap import plan, protocol, recovery
+from fs.errors import STORE_LOST, CkptfsError, CodedError
+from fs.storage.owner import Generation
+from mount.daemon.bootstrap import plan, protocol, succession
+from mount.daemon.bootstrap.arrival import START_S
 from mount.daemon.bootstrap.enrolment import is_renewal_due, renew_certificate
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
+from mount.daemon.bootstrap.healing import Healer, StoreLost
 from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership, quorum_advice
 from mount.daemon.bootstrap.own_address import listen
+from mount.daemon.bootstrap.owner_watch import store_of
 from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
 from mount.daemon.bootstrap.server import JoinServer
+from mount.daemon.bootstrap.spare import Spare
 from mount.daemon.bootstrap.state_dir import StateDir
+from mount.daemon.bootstrap.store_proof import admission_board
 from mount.monitoring import log_format
 from mount.system import small_files
 from mount.system.shared_state import AGENT_FILE
@@ -44,6 +52,7 @@ log = logging.getLogger("ckptfs.bootstrap")
 ROUND_S, BUSY_ROUND_S, RETRY_S = 3.0, 0.1, 1.0
 MIN_LEASE_S = 5  # longer than an election
 QUORUM_WAIT_S = 120.0  # at a start without files: the other members may be booting
+STORE_WAIT_S = 10.0  # then etcd starts without a look at the store, as the cluster works without it
 ENTRY_WAIT_S = 30.0  # then the mount continues, and the node becomes a member later
 LOST_AFTER_S = 5.0
 LEAVE_S = 6.0
@@ -63,11 +72,28 @@ class Agent:
         self._link = link
         self._state = state = StateDir(Path(arguments["state_dir"]))
         self._address = state.config().address
-        self._roster = Roster(state.tls, self._address)
+        self._roster = Roster(state.tls, self._address, self._oldest_generation)
         self._etcd = EtcdProcess(state, is_in_ram=bool(arguments.get("is_job")))
         lease_s = max(MIN_LEASE_S, math.ceil(arguments["settings"]["lease_s"]))
         self._membership = OwnMembership(state, self._roster, self._etcd, lease_s)
-        self._server = JoinServer(state, self._roster)
+        settings, is_job = arguments["settings"], bool(arguments.get("is_job"))
+        # a worker refuses a node whose store is not that of its cluster
+        has_store = settings["durable"] and settings["durable"] == state.config().shared.get(
+            "durable"
+        )
+        self._store = store = store_of(settings) if has_store and not is_job else None
+        self._spare = Spare(state, self._roster, lease_s)
+        self._healer: Healer | None = None
+        if store is not None:
+            self._healer = Healer(
+                state, store, self._roster, self._etcd, self._spare, self._pausing_rounds
+            )
+        board = admission_board(store, None) if state.config().is_auto else None
+        lag_s = self._healer.lag_s if self._healer else (lambda: None)
+        self._server = JoinServer(state, self._roster, board, lag_s)
+        self._turn = trio.Lock()  # of a round, or of the healer
+        self._round = trio.CancelScope()
+        self._failure: CkptfsError | None = None
         self._changed = trio.Event()
         self._asking = trio.CancelScope()
         self._is_starting = bool(arguments["is_first"])
@@ -75,7 +101,7 @@ class Agent:
         self._started_s = self._quorum_s = time.monotonic()
         self._members: list[plan.EtcdMember] = []
         self._problems: dict[str, str] = {}  # by task
-        self._is_quorum_lost = False
+        self._is_quorum_lost = self._is_following = self._has_asked = False
         self._published = ""
 
     async def run(self) -> None:
@@ -83,7 +109,6 @@ class Agent:
         listening = listen(self._address)
         if self._is_starting:
             self._state.recovery_request.unlink(missing_ok=True)
-        failure: CkptfsError | None = None
         try:
             async with trio.open_nursery() as services:
                 services.start_soon(self._server.run, listening)
@@ -96,17 +121,40 @@ class Agent:
                     rounds.start_soon(self._deliver_token)
                     if self._arguments.get("is_job"):
                         rounds.start_soon(self._restart_signalled_etcd)
+                    if self._healer is not None:
+                        rounds.start_soon(self._heal, self._healer, services.cancel_scope)
+                        rounds.start_soon(self._spare.run)
+                        with trio.move_on_after(STORE_WAIT_S):
+                            await self._healer.has_looked.wait()
                     try:
                         await self._keep_membership(rounds)
                     except CkptfsError as error:
-                        failure = error
+                        self._failure = error
                         services.cancel_scope.cancel()
                 await self._leave()
                 services.cancel_scope.cancel()
         finally:
             await self._etcd.stop()
-        if failure is not None:
-            raise failure
+        if self._failure is not None:
+            raise self._failure
+
+    async def _heal(self, healer: Healer, everything: trio.CancelScope) -> None:
+        try:
+            await healer.run()
+        except StoreLost as error:
+            self._failure = CodedError(str(error), STORE_LOST)
+            everything.cancel()
+
+    @contextlib.asynccontextmanager
+    async def _pausing_rounds(self) -> AsyncIterator[None]:
+        self._round.cancel()
+        async with self._turn:
+            yield
+        self._changed.set()
+
+    def _oldest_generation(self) -> Generation:
+        config = self._state.config()
+        return config.generation if config.first_token is None else Generation()
 
     async def _wait_for_end(self, rounds: trio.CancelScope, everything: trio.CancelScope) -> None:
         await trio.lowlevel.wait_readable(self._link)
@@ -144,56 +192,77 @@ class Agent:
     # members
 
     async def _keep_membership(self, nursery: trio.Nursery) -> None:
-        is_following = has_asked = False
         nursery.start_soon(self._hurry_recovery)
         while True:
             self._changed = trio.Event()
-            is_settled, has_quorum, pause_s = False, False, RETRY_S
-            try:
-                await self._start_etcd()
-                with trio.CancelScope() as self._asking:
-                    if not self._roster.has_quorum and has_asked:
-                        await self._membership.search()
-                    has_asked = True
-                    view = await self._roster.read()
-                if self._asking.cancelled_caught:
-                    has_asked = False
-                    continue
-                has_quorum, self._members, self._quorum_s = True, view.members, time.monotonic()
-                if self._is_quorum_lost:
-                    log.info("etcd has a quorum again")
-                    self._is_quorum_lost = False
-                    self._note("members", "")
-                if not is_following:
-                    nursery.start_soon(follow, self._roster.etcd, LIVE, self._on_change)
-                    is_following = True
-                self._publish()
-                is_settled = await self._membership.reconcile(view)
-                self._note("members", "")
-                pause_s = ROUND_S if is_settled else RETRY_S if view.changing else BUSY_ROUND_S
-            except Unavailable as error:
-                if has_quorum:
-                    log.info("will retry: %s", error)
-                elif time.monotonic() - self._quorum_s > LOST_AFTER_S:
-                    self._is_quorum_lost = True
-                    self._note("members", self._quorum_advice())
-                pause_s = BUSY_ROUND_S
-            except (CkptfsError, OSError) as error:
-                is_slow = self._is_patient and self._etcd.pid is not None
-                is_fatal = isinstance(error, OSError) or (
-                    isinstance(error, EtcdFailed) and not is_slow
-                )
-                if self._is_starting and is_fatal:
-                    raise CkptfsError(str(error)) from error
-                is_settled = isinstance(error, DatabasesDiffer)  # the mount works without a member
-                self._note("members", str(error))
-                self._publish()
-                await trio.sleep(ROUND_S)  # another node can take the lock meanwhile
+            is_settled, has_quorum, pause_s = False, False, BUSY_ROUND_S
+            async with self._turn:
+                with trio.CancelScope() as self._round:
+                    if not self._turn.statistics().tasks_waiting:
+                        is_settled, has_quorum, pause_s = await self._run_round(nursery)
             self._publish()
             if self._is_starting:
                 await self._report_start(is_settled=is_settled, has_quorum=has_quorum)
             with trio.move_on_after(pause_s):
                 await self._changed.wait()
+
+    async def _run_round(self, nursery: trio.Nursery) -> tuple[bool, bool, float]:
+        """Returns whether the members are settled, whether etcd has a quorum, and the pause until the next round."""
+        has_quorum = False
+        try:
+            await self._start_etcd()
+            with trio.CancelScope() as self._asking:
+                if not self._roster.has_quorum and self._has_asked:
+                    await self._membership.search(self._healer.contacts() if self._healer else ())
+                self._has_asked = True
+                view = await self._roster.read()
+            if self._asking.cancelled_caught:
+                self._has_asked = False
+                return False, False, 0.0
+            has_quorum, self._members, self._quorum_s = True, view.members, time.monotonic()
+            if self._is_quorum_lost:
+                log.info("etcd has a quorum again")
+                self._is_quorum_lost = False
+                self._note("members", "")
+            if not self._is_following:
+                nursery.start_soon(follow, self._roster.etcd, LIVE, self._on_change)
+                self._is_following = True
+            await self._learn_cluster(view.generation)
+            self._publish()
+            is_settled = await self._membership.reconcile(view)
+            self._note("members", "")
+            return (
+                is_settled,
+                True,
+                ROUND_S if is_settled else RETRY_S if view.changing else BUSY_ROUND_S,
+            )
+        except Unavailable as error:
+            if has_quorum:
+                log.info("will retry: %s", error)
+            elif time.monotonic() - self._quorum_s > LOST_AFTER_S:
+                self._is_quorum_lost = True
+                self._note("members", self._quorum_advice())
+            return False, has_quorum, BUSY_ROUND_S
+        except (CkptfsError, OSError) as error:
+            is_slow = self._is_patient and self._etcd.pid is not None
+            is_fatal = isinstance(error, OSError) or (isinstance(error, EtcdFailed) and not is_slow)
+            if self._is_starting and is_fatal:
+                raise CkptfsError(str(error)) from error
+            self._note("members", str(error))
+            self._publish()
+            await trio.sleep(ROUND_S)  # another node can take the lock meanwhile
+            # the mount works without a member
+            return isinstance(error, DatabasesDiffer), has_quorum, RETRY_S
+
+    async def _learn_cluster(self, generation: Generation) -> None:
+        """Records what the healer needs to know of the etcd that has just answered."""
+        config = self._state.config()
+        if generation.outdates(config.generation):
+            self._state.update(generation=generation)
+        if self._store is not None and not config.store:
+            store = self._store.describe()
+            if cluster_id := await self._roster.cluster_id(store):
+                self._state.update(cluster_id=cluster_id, store=store)
 
     async def _hurry_recovery(self) -> None:
         """Ends a round's wait for dead members. A job that has lost them may be killed within 30 s."""
@@ -206,7 +275,7 @@ class Agent:
         self._etcd.limit_log()
         if self._state.recovery_request.exists():
             try:
-                await recovery.recover(self._state, self._etcd)
+                await succession.recover_on_request(self._state, self._etcd)
             finally:
                 self._state.recovery_request.unlink(missing_ok=True)
         if self._etcd.has_failed:
@@ -214,7 +283,8 @@ class Agent:
             if self._state.config().first_token is not None:
                 raise EtcdFailed(text)
             log.warning("%s", text)  # also after the cluster has removed this member
-        self._membership.ensure_running()
+        if self._healer is None or self._healer.may_run_etcd:
+            self._membership.ensure_running()
 
     async def _on_change(self, changes: list[Kv], revision: int) -> None:
         self._changed.set()
@@ -224,15 +294,17 @@ class Agent:
         command = f"ckptfs recover-quorum {mountpoint}"
         if self._is_starting:
             command += f" --state-dir {shlex.quote(str(self._state.path))}"
-        return quorum_advice(self._state, mountpoint, command)
+        heals = self._healer is not None and self._healer.is_able
+        return quorum_advice(self._state, mountpoint, command, heals=heals)
 
     async def _report_start(self, *, is_settled: bool, has_quorum: bool) -> None:
         """Lets the mount continue if etcd is ready, or if the node has files to serve without it."""
         waited_s = time.monotonic() - self._started_s
+        limit_s = QUORUM_WAIT_S + (START_S if self._healer and self._healer.is_able else 0)
         has_files = not self._arguments["is_new"]
         if is_settled or (waited_s > ENTRY_WAIT_S if has_quorum else has_files):
             self._is_starting = False
-        elif waited_s > QUORUM_WAIT_S and (not self._is_patient or await self._has_dead_member()):
+        elif waited_s > limit_s and (not self._is_patient or await self._has_dead_member()):
             raise CkptfsError(
                 f"{self._quorum_advice()}; to give up that cluster and its files that are not uploaded, "
                 f"remove {self._state.path}"
@@ -286,12 +358,14 @@ class Agent:
         self._problems[task] = problem
 
     def _publish(self) -> None:
+        self._note("store", self._healer.problem if self._healer else "")
         report = {
             "join": str(self._address),
             "state_dir": str(self._state.path),
             "agent_pid": os.getpid(),
             "etcd_pid": self._etcd.pid,
             "has_quorum": not self._is_quorum_lost,
+            "generation": self._state.config().generation.number,
             "members": [
                 {"node": member.node, "address": str(member.address), "alive": member.has_lease}
                 for member in sorted(plan.voters(self._members), key=lambda member: member.node)
@@ -322,6 +396,6 @@ def main() -> int:
             trio.run(Agent(arguments, link).run)
     except (CkptfsError, OSError) as error:
         log.error("%s", error)
-        _send(link, {"type": "failed", "error": str(error)})
+        _send(link, {"type": "failed", "error": str(error), "code": getattr(error, "code", "")})
         return 1
     return 0

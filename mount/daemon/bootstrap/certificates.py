@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -105,6 +106,16 @@ def signing_request(key: str) -> str:
 def fingerprint(certificate: str) -> str:
     """Returns the SHA-256 of a certificate, in hexadecimal. Raises InvalidPem."""
     return _load_certificate(certificate).fingerprint(hashes.SHA256()).hex()
+
+
+def key_hash(request: str) -> str:
+    """Returns the SHA-256 of the public key in a signing request, in hexadecimal. Raises InvalidPem."""
+    try:
+        public = x509.load_pem_x509_csr(request.encode()).public_key()
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise InvalidPem("the signing request is not valid") from None
+    form = serialization.PublicFormat.SubjectPublicKeyInfo
+    return hashlib.sha256(public.public_bytes(serialization.Encoding.DER, form)).hexdigest()
 
 
 def first_certificate(text: str) -> str:

@@ -1,8 +1,9 @@
 """Makes a machine a node: creates a cluster or joins one, and keeps the node's certificate valid.
 
 Invariants:
-- A node makes its own key. It trusts only the authority that its token names.
-- A state directory stays with its cluster, name and ports. The same command mounts the node again, without a token.
+- A node makes its own key. It trusts only the authority that its token or its store names.
+- A state directory stays with its name and ports, and with its cluster while that has the store. The same command
+  mounts the node again, without a token.
 - The file of the token changes only when the mount has succeeded.
 - Local settings override those from the cluster.
 """
@@ -14,19 +15,26 @@ import math
 import random
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from fs.errors import STORE_OWNED, CkptfsError, CodedError
+from fs.storage.base import ObjectStore
+from fs.storage.owner import ClusterAddress
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.patience import patience_of
-from mount.config.settings import JOIN_ADVICE, ConfigError, Settings, check_node
+from mount.config.settings import AUTO, JOIN_ADVICE, ConfigError, Settings, check_node
 from mount.daemon.bootstrap import certificates, own_address, protocol
+from mount.daemon.bootstrap.admission import Applicant
+from mount.daemon.bootstrap.arrival import Arrival, Ways, withdraw
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
+from mount.daemon.bootstrap.owner_watch import address_of, store_of
 from mount.daemon.bootstrap.protocol import Grant, JoinRefused, NoGrant
 from mount.daemon.bootstrap.roster import known_members, remember_members
 from mount.daemon.bootstrap.server import NODE_DAYS, authority_of
@@ -38,6 +46,7 @@ from mount.daemon.bootstrap.state_dir import (
     StateDir,
     write_private,
 )
+from mount.daemon.bootstrap.store_proof import admission_board
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S, NEW_TOKEN, JoinToken
 from mount.system.run_dir import RunDir
 from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
@@ -46,13 +55,19 @@ AUTHORITY_DAYS = 36500
 RENEW_BEFORE_S = NODE_DAYS * 86400 / 2
 JOIN_S, RETRY_S = 30.0, 0.3
 SHARED = ("durable", "replicas", "lease_s")  # and the table [s3]; the rules are in etcd
+_OWN_KEYS, _AUTO_FLAG = ("cluster", "tls", "node", "listen"), "--cluster auto"
 
 
 class Enrolment(NamedTuple):
-    """The node with this *state*. *given*: its own settings, with `new_cluster` or `join`."""
+    """The node with this *state*. *given*: its own settings, with `new_cluster`, `join` or the cluster `auto`.
+
+    *takes_over*: the flag of that name. *on_waiting*: is called with the reason for a wait, and may raise.
+    """
 
     given: Settings
     state: StateDir
+    takes_over: bool = False
+    on_waiting: Callable[[str], None] = lambda reason: None
 
     @property
     def token_file(self) -> Path | None:
@@ -61,10 +76,12 @@ class Enrolment(NamedTuple):
     def check(self, loaded: LoadedSettings) -> LoadedSettings:
         """Returns settings like those that the mount will have. Changes nothing. Raises CkptfsError."""
         for key in ("cluster", "tls", "insecure_loopback"):
-            if getattr(loaded.settings, key):
+            if getattr(loaded.settings, key) not in ("", False, AUTO):
                 raise ConfigError(
                     f"{loaded.origins[key]}: {key} is for an etcd of your own; remove it, or {self._flag}"
                 )
+        if self._is_auto:
+            loaded.check_complete()
         if self.given.join and not self.state.is_enrolled() and self.token_file is None:
             self._token()
         find_etcd()
@@ -81,13 +98,17 @@ class Enrolment(NamedTuple):
         """
         state = self.state
         state.make()
-        is_new = not state.is_enrolled()
+        before = state.node_id() if state.is_enrolled() else ""
         try:
             with state.locked():
                 self._enrol(loaded)
             yield self._settings(loaded, state.config(), known_members(state.tls))
         except BaseException as error:
+            is_new = not (before and state.is_enrolled() and state.node_id() == before)
             if is_new and not (state.has_etcd_data() and len(known_members(state.tls)) > 1):
+                with contextlib.suppress(CkptfsError, OSError):
+                    if state.is_enrolled() and (store := self._store(loaded)) is not None:
+                        trio.run(withdraw, store, state)
                 with contextlib.suppress(CkptfsError, OSError):
                     state.discard()
             if isinstance(error, CkptfsError):
@@ -104,7 +125,9 @@ class Enrolment(NamedTuple):
     def describe(self) -> dict[str, Any]:
         """Returns the keys that `ckptfs mount --json` adds for an enrolled node."""
         config, token_file = self.state.config(), self.token_file or self.state.token
-        has_token = not self.given.join and (token_file.exists() or self.state.new_token.exists())
+        has_token = self.given.new_cluster and (
+            token_file.exists() or self.state.new_token.exists()
+        )
         return {
             "node": config.node,
             "join": str(config.address),
@@ -113,23 +136,66 @@ class Enrolment(NamedTuple):
         }
 
     def _enrol(self, loaded: LoadedSettings) -> None:
-        if self.state.is_enrolled():
-            self._resume(loaded)
+        state = self.state
+        if self._is_auto and state.is_enrolled() and _has_expired(state):
+            state.forget()  # it is no member, and can be admitted again
+        before = state.node_id() if state.is_enrolled() else ""
+        if (store := self._store(loaded)) is not None:
+            ways = Ways(
+                partial(self._found, loaded) if not self.given.join else None,
+                partial(self._join_cluster_of, loaded, store),
+                self._is_auto,
+                self._has_token_of,
+                self.takes_over,
+            )
+            trio.run(Arrival(store, state, ways, self.on_waiting).run)
+        if state.is_enrolled():
+            if state.node_id() == before:
+                self._resume(loaded)
         elif (target := self._target()) is None:
             self._found(loaded)
         else:
-            node, address = _node_name(loaded.settings), self._address()
-            write_private(self.state.tls / KEY, certificates.new_key())
             is_job = bool(self.given.name) and RunDir(self.given.name).is_of_job()
             patience = patience_of(loaded.settings, loaded.origins, is_job=is_job)
+            node, address = self._new_identity(loaded, [target])
             grant = trio.run(self._admission, target, node, address, math.isinf(patience.give_up_s))
-            self.state.save(NodeConfig(node, address, grant.shared, contact=target))
+            self._save(node, address, grant)
+        state.update(is_auto=self._is_auto)
         if quota_bytes := self.given.etcd_quota_bytes():
-            self.state.update(quota_bytes=quota_bytes)
+            state.update(quota_bytes=quota_bytes)
+
+    def _store(self, loaded: LoadedSettings) -> ObjectStore | None:
+        """Returns the store whose record decides about this node's cluster. A job has rules of its own."""
+        settings, config = (
+            loaded.settings,
+            self.state.config() if self.state.is_enrolled() else None,
+        )
+        if config is not None:
+            settings = self._settings(loaded, config, [config.address]).settings
+        if not settings.durable or (settings.name and RunDir(settings.name).is_of_job()):
+            return None
+        store = store_of({"durable": settings.durable, "s3": settings.s3})
+        if config is not None and config.store not in ("", store.describe()):
+            raise ConfigError(
+                f"this cluster uses the store {config.store}: mount with --durable {config.store}, or remove "
+                f"{self.state.path}"
+            )
+        # otherwise the worker says which store the cluster has
+        return store if config is None or config.shared.get("durable") == settings.durable else None
+
+    @property
+    def _is_auto(self) -> bool:
+        return self.given.cluster == AUTO
 
     @property
     def _flag(self) -> str:
-        return "--join" if self.given.join else "--new-cluster"
+        return (
+            "--join"
+            if self.given.join
+            else "--new-cluster"
+            if self.given.new_cluster
+            else _AUTO_FLAG
+        )
 
     def _target(self) -> Address | None:
         address = self.given.join_address()
@@ -139,6 +205,11 @@ class Enrolment(NamedTuple):
         if self.token_file is None:
             raise ConfigError(f"--join needs --token-file FILE: {NEW_TOKEN}")
         return JoinToken.read(self.token_file)
+
+    def _has_token_of(self, authority: str) -> bool:
+        with contextlib.suppress(ConfigError):
+            return self._token().authority == authority
+        return False
 
     def _settings(
         self, loaded: LoadedSettings, config: NodeConfig, members: list[Address]
@@ -158,27 +229,57 @@ class Enrolment(NamedTuple):
         given = [GivenValue(key, value, self._flag) for key, value in own.items()]
         return load_with_overrides(loaded.path, [*shared, *loaded.given, *given])
 
-    def _address(self) -> Address:
-        host, contacts = own_address.chosen_host(self.given), [*filter(None, [self._target()])]
-        return own_address.choose(host, self.given.port, contacts)
+    def _new_identity(self, loaded: LoadedSettings, contacts: list[Address]) -> tuple[str, Address]:
+        """Returns the name and the address of a new node, and gives it a key."""
+        host = own_address.chosen_host(self.given)
+        write_private(self.state.tls / KEY, certificates.new_key())
+        return _node_name(loaded.settings), own_address.choose(host, self.given.port, contacts)
+
+    def _save(self, node: str, address: Address, grant: Grant) -> None:
+        config = NodeConfig(node, address, grant.shared, contact=self._target())
+        self.state.save(replace(config, cluster_id=grant.cluster_id, generation=grant.generation))
 
     def _found(self, loaded: LoadedSettings) -> None:
         state, authority = self.state, Authority.create(AUTHORITY_DAYS)
-        node, address = _node_name(loaded.settings), self._address()
-        key = certificates.new_key()
+        node, address = self._new_identity(loaded, [])
+        key = (state.tls / KEY).read_text()
         request = certificates.signing_request(key)
         certificate = authority.issue(request, [node, address.host], NODE_DAYS)
         files = {CA: authority.certificate, CA_KEY: authority.key, KEY: key}
         for name, text in (files | {CERTIFICATE: certificate}).items():
             write_private(state.tls / name, text)
         token = JoinToken(certificates.fingerprint(authority.certificate))
-        if self.token_file is not None:
-            write_private(self.token_file, "", dry_run=True)
-        write_private(state.new_token if self.token_file else state.token, token.text())
+        if not self._is_auto:  # otherwise nobody learns it
+            if self.token_file is not None:
+                write_private(self.token_file, "", dry_run=True)
+            write_private(state.new_token if self.token_file else state.token, token.text())
         remember_members(state.tls, [address])
         ttl_s = self.given.token_ttl_s
         record = token.record(DEFAULT_TTL_S if ttl_s is None else ttl_s)
         state.save(NodeConfig(node, address, _shared(loaded.settings), first_token=record))
+
+    async def _join_cluster_of(
+        self, loaded: LoadedSettings, store: ObjectStore, cluster: ClusterAddress
+    ) -> None:
+        """Implements arrival.Ways.join."""
+        targets = [address_of(node) for node in cluster.nodes]
+        random.shuffle(targets)
+        node, address = self._new_identity(loaded, targets)
+        board = admission_board(store, None) if self._is_auto else None
+        applicant = Applicant(self.state, node, address)
+        attempts: list[Callable[[], Awaitable[Grant]]] = []
+        for target in targets:
+            if board is not None:
+                attempts.append(partial(applicant.with_store, target, board, cluster.authority))
+            if self._has_token_of(cluster.authority):
+                attempts.append(partial(applicant.with_token, target, self._token()))
+        errors: list[CkptfsError] = []
+        for attempt in attempts:
+            try:
+                return self._save(node, address, await attempt())
+            except (NoGrant, JoinRefused) as error:
+                errors.append(error)
+        raise min(errors, key=lambda error: isinstance(error, JoinRefused))
 
     async def _admission(
         self, target: Address, node: str, address: Address, is_patient: bool = False
@@ -187,26 +288,17 @@ class Enrolment(NamedTuple):
 
         *is_patient*: only the time between refusals counts, and silence has no limit.
         """
-        token, tls = self._token(), self.state.tls
-        request = certificates.signing_request((tls / KEY).read_text())
-        question = protocol.AskAdmission(token.secret, node, address.host, request)
+        token, applicant = self._token(), Applicant(self.state, node, address)
         problem, refused_s = f"{target}: no answer", 0.0
         with trio.move_on_after(math.inf if is_patient else JOIN_S):
             while refused_s < JOIN_S:
                 try:
-                    authority = await _pinned_authority(target, token)
-                    context = protocol.anonymous_context(authority)
-                    grant = await protocol.ask_any([target], context, question)
+                    return await applicant.with_token(target, token)
                 except NoGrant as error:
                     problem = str(error)
                     if is_patient and not isinstance(error, protocol.SilentNode):
                         refused_s += RETRY_S
                     await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
-                    continue
-                write_private(tls / CA, authority)
-                write_private(tls / CERTIFICATE, grant.pem)
-                remember_members(tls, grant.members)
-                return grant
         raise CkptfsError(f"cannot join within {JOIN_S:.0f} s: {problem}")
 
     def _resume(self, loaded: LoadedSettings) -> None:
@@ -230,8 +322,7 @@ class Enrolment(NamedTuple):
     def _has_other_authority(self) -> bool:
         if self.token_file is None or not self.token_file.exists():
             return False
-        own = certificates.fingerprint((self.state.tls / CA).read_text())
-        return self._token().authority != own
+        return self._token().authority != self.state.authority()
 
     async def _refresh(self, target: Address | None, config: NodeConfig) -> None:
         """Replaces an expired certificate, and learns of members that have changed since the last mount."""
@@ -243,8 +334,20 @@ class Enrolment(NamedTuple):
         if target is not None:
             # before a former member starts: with another former one, it could form a quorum of the past
             self.state.update(contact=target)
-            members = await protocol.search_members([target], TlsContexts(self.state.tls).client)
+            context = TlsContexts(self.state.tls).client
+            members = await protocol.search_members([target], context, config.generation)
             remember_members(self.state.tls, members)
+
+
+def as_given(loaded: LoadedSettings) -> LoadedSettings:
+    """Returns the settings of a mount without those that its enrolment has added. Raises ConfigError."""
+    flags = "--join", "--new-cluster", _AUTO_FLAG
+    given = [
+        one
+        for one in loaded.given
+        if one.origin != INHERITED and not (one.origin in flags and one.key in _OWN_KEYS)
+    ]
+    return load_with_overrides(loaded.path, given)
 
 
 def is_renewal_due(state: StateDir) -> bool:
@@ -265,23 +368,17 @@ async def renew_certificate(state: StateDir, members: list[Address]) -> None:
     write_private(state.tls / CERTIFICATE, certificate)
 
 
+def _has_expired(state: StateDir) -> bool:
+    """Returns whether the node has no valid certificate, and cannot make one."""
+    return _remaining_s(state) <= 0 and authority_of(state) is None
+
+
 def _remaining_s(state: StateDir) -> float:
     return certificates.expiry_s((state.tls / CERTIFICATE).read_text()) - time.time()
 
 
 def _signing_request(state: StateDir) -> str:
     return certificates.signing_request((state.tls / KEY).read_text())
-
-
-async def _pinned_authority(target: Address, token: JoinToken) -> str:
-    grant = await protocol.ask(target, protocol.anonymous_context(None), protocol.AskAuthority())
-    with contextlib.suppress(certificates.InvalidPem):
-        authority = certificates.first_certificate(grant.pem)
-        if certificates.fingerprint(authority) == token.authority:
-            return authority
-    raise JoinRefused(
-        f"{target}: belongs to another cluster than the token, which was not sent; check the address, or {NEW_TOKEN}"
-    )
 
 
 def _shared(settings: Settings, only: dict[str, str] | None = None) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import contextlib
 import functools
 import os
 import re
+import secrets
 import shutil
 import signal
 import subprocess
@@ -77,7 +78,7 @@ def find_etcd() -> EtcdProgram:
     paths = shutil.which("etcd"), shutil.which("etcd", path=os.path.dirname(sys.executable))
     if not any(paths):
         raise CkptfsError(
-            "etcd: not found in PATH, but --new-cluster and --join run it: install it with `apt-get install "
+            "etcd: not found in PATH, but the cluster runs it: install it with `apt-get install "
             f"etcd-server`, or without root with {_CONDA}"
         )
     programs, errors = [], []
@@ -173,26 +174,31 @@ class EtcdProcess:
             f"--max-wals={self._kept_segments}",
         )
 
-    def start_alone(self, *options: str) -> Endpoint:
-        """Starts it without the other members, for a recovery. Returns an endpoint that no other client uses."""
+    def start_alone(self, *options: str, is_new: bool = False) -> Endpoint:
+        """Starts it without the other members, for a recovery. Returns an endpoint that no other client uses.
+
+        *is_new*: it has no data.
+        """
         address = self._state.config().address
         self._start(
             (),
             f"--listen-client-urls=https://{address.etcd_peers}",
             f"--listen-peer-urls=https://{Address(address.host, 0)}",
             "--snapshot-count=1",
-            "--force-new-cluster",
+            # the token gives it an ID that no earlier member accepts
+            f"--initial-cluster-token={secrets.token_hex(8)}" if is_new else "--force-new-cluster",
             *options,
+            is_new=is_new,
         )
         return address.peer_endpoint
 
-    def _start(self, others: Sequence[EtcdMember], *options: str) -> None:
+    def _start(self, others: Sequence[EtcdMember], *options: str, is_new: bool = False) -> None:
         state, config = self._state, self._state.config()
         clients = f"https://{config.address.etcd_clients}"
         peers = f"https://{config.address.etcd_peers}"
         # etcd matches these by URL; the real names may be empty or equal
         cluster = [f"_{member.id:x}=https://{member.address.etcd_peers}" for member in others]
-        is_first = config.first_token is not None
+        is_first = is_new or config.first_token is not None
         program = find_etcd()
         arguments = [
             program.path,

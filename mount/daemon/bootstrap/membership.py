@@ -5,13 +5,14 @@ Invariants:
 - A node has the key of the authority before it votes. So every quorum can admit new nodes.
 - A new member votes, and serves clients, only if its database has the hash of each voter that answers.
 - The data of a member is deleted only after a quorum has shown that it is not a voter.
-- etcd starts as a new cluster once, on the first node. It drops the other members only on request (recovery.py).
+- etcd starts as a new cluster once, on the first node. It drops the other members only in recovery.py.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Iterable
 
 import trio
 
@@ -22,7 +23,7 @@ from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.roster import Roster, RosterView, known_members, remember_members
 from mount.daemon.bootstrap.server import certify_host
-from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
+from mount.daemon.bootstrap.state_dir import CA_KEY, Address, StateDir, write_private
 from replicator.cluster.etcd import EtcdError, Unavailable
 from replicator.cluster.transport.tls import TlsContexts
 
@@ -67,7 +68,10 @@ class OwnMembership:
 
     def ensure_running(self) -> None:
         """Starts etcd if this node is a member, as far as it knows."""
-        is_member = self._state.has_etcd_data() or self._state.config().first_token is not None
+        config = self._state.config()
+        is_member = config.first_token is not None or (
+            config.member_id and self._state.has_etcd_data()
+        )
         if is_member and self._etcd.pid is None:
             self._etcd.start()
 
@@ -91,6 +95,8 @@ class OwnMembership:
         """Takes the next step for the members in *view*. Returns whether no further one is needed."""
         config = self._state.config()
         if config.first_token is not None:
+            if config.cluster_id:
+                await self._roster.create_cluster(config.cluster_id, config.generation)
             await self._roster.set_token(config.first_token)
             # In a warm start, etcd before 3.5.25 can list a learner of the last start. The next entry removes it.
             self._state.update(first_token=None, member_id=plan.voters(view.members)[0].id)
@@ -107,7 +113,7 @@ class OwnMembership:
                 log.info("this node's member of etcd has moved to %s", self._address)
                 await self._roster.move(own.id, self._address)
                 return False
-            if not own.has_lease:
+            if not own.has_lease or own.node_id != self._state.node_id():
                 await self._announce(own)
             return own.has_lease
         if self._state.etcd_data.exists():
@@ -140,7 +146,7 @@ class OwnMembership:
                 await self._exit(own)
             return
         self._silent_rounds = 0
-        await self._roster.announce(own.id, self._lease)
+        await self._roster.announce(own.id, self._lease, self._state.node_id())
 
     def _own(self, view: RosterView) -> EtcdMember | None:
         member_id = self._state.config().member_id if self._state.has_etcd_data() else 0
@@ -155,13 +161,7 @@ class OwnMembership:
             return False
         kept = [member for member in members if member not in change.remove]
         kept.sort(key=lambda member: member.id not in answering)
-        if not (self._state.tls / CA_KEY).exists():
-            grant = await protocol.ask_any(
-                [member.address for member in kept],
-                TlsContexts(self._state.tls).client,
-                protocol.AskAuthorityKey(),
-            )
-            write_private(self._state.tls / CA_KEY, grant.pem)
+        await fetch_authority_key(self._state, [member.address for member in kept])
         certify_host(self._state, self._address.host)
         quota_bytes = await self._roster.etcd.quota_bytes() or 0
         await self._remove(change.remove, kept)
@@ -180,7 +180,7 @@ class OwnMembership:
             await self._wait_for_vote(member_id)
         if scope.cancelled_caught:
             raise self._not_caught_up()
-        await self._roster.announce(member_id, self._lease)
+        await self._roster.announce(member_id, self._lease, self._state.node_id())
         log.info("this node is now a member of etcd")
         return True
 
@@ -270,17 +270,30 @@ class OwnMembership:
         finally:
             await self._roster.unlock(self._holder)
 
-    async def search(self) -> None:
+    async def search(self, listed: Iterable[Address] = ()) -> None:
         """Asks other nodes for the current members, because those that this node knows have no quorum."""
-        tls, contact = self._state.tls, self._state.config().contact
-        nodes = [*known_members(tls), *filter(None, [contact])]
-        remember_members(tls, await protocol.search_members(nodes, TlsContexts(tls).client))
+        tls, config = self._state.tls, self._state.config()
+        nodes = [*known_members(tls), *filter(None, [config.contact]), *listed]
+        context = TlsContexts(tls).client
+        remember_members(tls, await protocol.search_members(nodes, context, config.generation))
 
 
-def quorum_advice(state: StateDir, mountpoint: str, command: str) -> str:
-    """Returns the remedy for a lost quorum. *command* recovers it on this node."""
+async def fetch_authority_key(state: StateDir, members: list[Address]) -> None:
+    """Gets the key of the authority, unless this node has it. Raises CkptfsError."""
+    if not (state.tls / CA_KEY).exists():
+        context = TlsContexts(state.tls).client
+        grant = await protocol.ask_any(members, context, protocol.AskAuthorityKey())
+        write_private(state.tls / CA_KEY, grant.pem)
+
+
+def quorum_advice(state: StateDir, mountpoint: str, command: str, *, heals: bool = False) -> str:
+    """Returns the remedy for a lost quorum. *command* recovers it on this node. *heals*: the cluster does that."""
     members = ", ".join(address.host for address in known_members(state.tls))
-    text = f"etcd has no quorum (its members: {members}): mount them again; "
+    text = f"etcd has no quorum (its members: {members}): "
+    if heals:
+        text += "the cluster heals itself within two minutes; to spare that wait "
+    else:
+        text += "mount them again; "
     text += "if most are off for good, not just unreachable, run"
     if state.has_etcd_data():
         return f"{text}: {command}"

@@ -21,6 +21,7 @@ class EtcdMember(NamedTuple):
     """A member of etcd. *node*: "" until it has started. *has_lease*: its agent has reached it lately.
 
     *peer_address*: where the other members look for it, if that is not *address*: it has just moved.
+    *node_id*: of its node, while it has a lease.
     """
 
     id: int
@@ -29,6 +30,7 @@ class EtcdMember(NamedTuple):
     is_learner: bool
     has_lease: bool
     peer_address: Address | None = None
+    node_id: str = ""
 
 
 class MemberChange(NamedTuple):

@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from fs.errors import CkptfsError
+from fs.storage.owner import Generation
 from mount.daemon.bootstrap.state_dir import Address
 
 MAX_MESSAGE_BYTES = 64 << 10
@@ -38,6 +39,15 @@ class AskAdmission(msgspec.Struct, tag="admission"):
     signing_request: str
 
 
+class AskEntry(msgspec.Struct, tag="entry"):
+    """Asks for an answer in the store (store_proof.py), and then with its *secret* for a first certificate."""
+
+    node: str
+    host: str
+    signing_request: str
+    secret: str = ""
+
+
 class AskRenewal(msgspec.Struct, tag="renewal"):
     """Asks for a new certificate with the names of the one that the client has presented."""
 
@@ -45,21 +55,22 @@ class AskRenewal(msgspec.Struct, tag="renewal"):
 
 
 class AskAuthorityKey(msgspec.Struct, tag="authority_key"):
-    """Asks for the CA key. Only the node that is becoming a member of etcd gets it."""
+    """Asks for the CA key. Only a node that is becoming a member of etcd or a spare gets it."""
 
 
 class AskMembers(msgspec.Struct, tag="members"):
     """Asks for the members of etcd that a node has seen last."""
 
 
-Question = AskAuthority | AskAdmission | AskRenewal | AskAuthorityKey | AskMembers
+Question = AskAuthority | AskAdmission | AskEntry | AskRenewal | AskAuthorityKey | AskMembers
 
 
 class Grant(msgspec.Struct):
     """The answer to any question.
 
     *pem*: the certificate or key; empty if the client must ask one of *members*. *has_quorum*: these members
-    have just answered. *may_retry*: the *refusal* is temporary.
+    have just answered. *may_retry*: the *refusal* is temporary. The last fields describe the node that answers
+    (decision.Sighting).
     """
 
     pem: str = ""
@@ -68,6 +79,10 @@ class Grant(msgspec.Struct):
     shared: dict[str, Any] = {}
     refusal: str = ""
     may_retry: bool = False
+    cluster_id: str = ""
+    node_id: str = ""
+    generation: Generation = Generation()
+    lag_s: float | None = None
 
 
 class NoGrant(CkptfsError):
@@ -137,6 +152,18 @@ async def ask(address: Address, context: ssl.SSLContext, question: Question) -> 
     return grant
 
 
+async def pinned_authority(address: Address, fingerprint: str | None) -> str | None:
+    """Returns the CA certificate of a node; None unless it has this fingerprint (None: any). Raises like `ask`."""
+    from mount.daemon.bootstrap import certificates  # slow to import
+
+    grant = await ask(address, anonymous_context(None), AskAuthority())
+    with contextlib.suppress(certificates.InvalidPem):
+        authority = certificates.first_certificate(grant.pem)
+        if fingerprint in (None, certificates.fingerprint(authority)):
+            return authority
+    return None
+
+
 async def refuses(address: Address) -> bool:
     """Returns whether a node's kernel refuses a connection. That of a paused node accepts it."""
     try:
@@ -165,8 +192,10 @@ async def ask_any(addresses: list[Address], context: ssl.SSLContext, question: Q
     raise problem
 
 
-async def search_members(addresses: list[Address], context: ssl.SSLContext) -> list[Address]:
-    """Returns the members of etcd from the first node that has a quorum; nothing if there is none.
+async def search_members(
+    addresses: list[Address], context: ssl.SSLContext, oldest: Generation
+) -> list[Address]:
+    """Returns the members of etcd from the first node that has a quorum, from the generation *oldest* on.
 
     Each node knows the members at the time of its last unmount. So the members that they name lead to the current ones.
     """
@@ -179,7 +208,7 @@ async def search_members(addresses: list[Address], context: ssl.SSLContext) -> l
         asked.add(address)
         with contextlib.suppress(NoGrant, JoinRefused):
             grant = await ask(address, context, AskMembers())
-            if grant.has_quorum:
+            if grant.has_quorum and grant.generation.number >= oldest.number:
                 members[:] = grant.members
                 nursery.cancel_scope.cancel()
             for member in grant.members:

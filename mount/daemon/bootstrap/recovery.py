@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -32,8 +33,13 @@ WRITES_AT_ONCE = 16  # an ignored write gets no answer
 _QUICK_ELECTION = "--heartbeat-interval=10", "--election-timeout=50"  # it has no peer to wait for
 
 
-async def recover(state: StateDir, etcd: EtcdProcess) -> None:
-    """Restarts *etcd* as the only member, and waits until it answers. Raises CkptfsError, OSError."""
+async def recover(
+    state: StateDir, etcd: EtcdProcess, prepare: Callable[[Etcd], Awaitable[None]] | None = None
+) -> None:
+    """Restarts *etcd* as the only member, and waits until it answers. Raises CkptfsError, OSError.
+
+    *prepare*: is called with a client while no other one can connect.
+    """
     log.warning("recovering the quorum: this node becomes the only member of etcd")
     address = state.config().address
     await etcd.stop()
@@ -43,11 +49,10 @@ async def recover(state: StateDir, etcd: EtcdProcess) -> None:
         log.warning("cannot commit the log of etcd, so its last changes may be lost: %s", error)
     try:
         with trio.fail_after(RECOVERY_S):
-            client = Etcd(
-                [etcd.start_alone(*_QUICK_ELECTION)], certificates=state.tls, is_pinned=True
-            )
-            await _write(etcd, client)
+            client = await start_privately(state, etcd)
             await _remove_learners(client)
+            if prepare is not None:
+                await prepare(client)
             for _ in range(SNAPSHOT_WRITES):
                 await _write(etcd, client)
             await etcd.stop(RECOVERY_S)  # it completes its snapshots
@@ -57,6 +62,13 @@ async def recover(state: StateDir, etcd: EtcdProcess) -> None:
         await etcd.stop()
         raise EtcdFailed(f"etcd did not recover: {etcd.last_words()}") from None
     remember_members(state.tls, [address])
+
+
+async def start_privately(state: StateDir, etcd: EtcdProcess, *, is_new: bool = False) -> Etcd:
+    """Starts *etcd* alone, and returns its only client once it works. *is_new*: without data. Raises EtcdFailed."""
+    endpoint = etcd.start_alone(*_QUICK_ELECTION, is_new=is_new)
+    await _write(etcd, Etcd([endpoint], certificates=state.tls, is_pinned=True))
+    return Etcd([endpoint], certificates=state.tls, is_pinned=True, give_up_s=RECOVERY_S)
 
 
 async def _remove_learners(client: Etcd) -> None:

@@ -1,18 +1,23 @@
 """Reads and changes the members of a cluster's own etcd, and the records that the agents keep there.
 
     _bootstrap/token            TokenRecord
-    _bootstrap/live/ID          a member that works; bound to the lease of its agent
+    _bootstrap/generation       Generation, in a cluster that heals itself; the workers read a copy of it
+    _bootstrap/live/ID          a member that works: the ID of its node; bound to the lease of its agent
+    _bootstrap/live/spare/N     the name of a spare, and its ListedNode once it has its copy; bound to its lease
     _bootstrap/live/changing    name and address of the node that may change the members; bound to its lease
 
 Invariants:
 - The list of members is read after a linearizable read, so it has every committed change.
 - The file of endpoints, from which all clients on this node learn the addresses of etcd, names only voters.
+- The etcd of an outdated generation, or of one that is not ready, counts as unavailable.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -20,26 +25,72 @@ from urllib.parse import urlsplit
 import msgspec
 import trio
 
+from fs.storage.owner import Generation, ListedNode
 from mount.config.settings import DEFAULT_NAME
 from mount.daemon.bootstrap.plan import EtcdMember, voters
 from mount.daemon.bootstrap.state_dir import Address, write_private
 from mount.daemon.bootstrap.tokens import TokenRecord
-from replicator.cluster.etcd import ENDPOINTS, Etcd, EtcdError, Txn, below, read_endpoints
-from replicator.cluster.schema import NODES, decode, encode, prefix_of
+from replicator.cluster.etcd import (
+    ENDPOINTS,
+    Etcd,
+    EtcdError,
+    Kv,
+    Txn,
+    Unavailable,
+    below,
+    read_endpoints,
+)
+from replicator.cluster.joining import cluster_creation
+from replicator.cluster.schema import (
+    FORMAT,
+    FORMAT_KEY,
+    GENERATION_KEY,
+    NODES,
+    STORE_KEY,
+    ClusterRecord,
+    decode,
+    encode,
+    prefix_of,
+)
 
 _HEAD = prefix_of("_bootstrap")  # not a valid name of a cluster
 LIVE = _HEAD + b"live/"
 RECOVERED = _HEAD + b"recovered"  # never exists
 _TOKEN, _CHANGING = _HEAD + b"token", LIVE + b"changing"
+GENERATION, SPARE = _HEAD + b"generation", LIVE + b"spare/"
+PREFIX = prefix_of(DEFAULT_NAME)
 PROBE_S = 2.0
 RETRY_S = 0.05  # a member that starts refuses connections for about this long
 
 
 class RosterView(NamedTuple):
-    """The members at one moment. *changing*: the node that may change them; "": none."""
+    """The members at one moment. *changing*: the node that may change them; "": none. *spares*: values by key."""
 
     members: list[EtcdMember]
     changing: str
+    spares: dict[bytes, bytes]
+    generation: Generation
+
+    def with_copies(self) -> Iterator[ListedNode]:
+        """Yields the live nodes that have the current database."""
+        for member in voters(self.members):
+            if member.has_lease:
+                yield ListedNode(member.node_id, *member.address)
+        for value in self.spares.values():
+            with contextlib.suppress(msgspec.DecodeError):  # it is still copying
+                yield msgspec.json.decode(value, type=ListedNode)
+
+
+def generation_in(kvs: Iterable[Kv]) -> Generation:
+    """Returns the generation among some keys of etcd. Raises BadRecord."""
+    recorded = (
+        decode(Generation, kv.key, kv.value) for kv in kvs if kv.key == GENERATION and kv.value
+    )
+    return next(recorded, Generation())
+
+
+def put_generation(txn: Txn, generation: Generation) -> Txn:
+    return txn.put(GENERATION, encode(generation)).put(PREFIX + GENERATION_KEY, encode(generation))
 
 
 def known_members(tls: Path) -> list[Address]:
@@ -57,10 +108,15 @@ def remember_members(tls: Path, addresses: Iterable[Address]) -> None:
 class Roster:
     """The etcd of the node at *own*, with the certificates in *tls*. All methods can raise EtcdError.
 
-    `etcd` asks any member, `local` only that of this node.
+    `etcd` asks any member, `local` only that of this node. *generation*: returns the oldest one that it may use.
     """
 
-    def __init__(self, tls: Path, own: Address) -> None:
+    def __init__(
+        self, tls: Path, own: Address, generation: Callable[[], Generation] = Generation
+    ) -> None:
+        self._generation = generation
+        self.view: RosterView | None = None  # of the last successful `read`
+        self.answered_s = -math.inf
         self._tls = tls
         self._own = own
         self.etcd = Etcd([own.endpoint], certificates=tls)
@@ -74,19 +130,26 @@ class Roster:
     async def read(self) -> RosterView:
         """Reads the members, and tells the clients on this node where the voters are."""
         try:
-            found, _ = await self.etcd.get_range(*below(LIVE))
+            found, _ = await self.etcd.get_range(*below(_HEAD))
             answer = await self.etcd.manage("/cluster/member/list", {})
+            generation, own = generation_in(found), self._generation()
+            if not (generation.outdates(own) or (generation == own and own.is_ready)):
+                raise Unavailable(f"etcd has generation {generation.number}, which is not in use")
         except EtcdError:
             self.has_quorum = False
+            self.etcd.seen_revision = self.local.seen_revision = 0  # a recovery can lower it
             raise
         values = {kv.key: kv.value or b"" for kv in found}
         members = [
-            _member(member, has_lease=_live_key(int(member["ID"])) in values)
+            _member(member, values.get(_live_key(int(member["ID"]))))
             for member in answer["members"]
         ]
         self.remember(members)
-        self.has_quorum = True
-        return RosterView(members, values.get(_CHANGING, b"").decode(errors="replace"))
+        changing = values.get(_CHANGING, b"").decode(errors="replace")
+        spares = {key: value for key, value in values.items() if key.startswith(SPARE)}
+        self.has_quorum, self.answered_s = True, time.monotonic()
+        self.view = RosterView(members, changing, spares, generation)
+        return self.view
 
     def remember(self, members: Sequence[EtcdMember]) -> None:
         """Writes the file of endpoints. Clients prefer the first, so that is the local member."""
@@ -122,9 +185,9 @@ class Roster:
                 nursery.start_soon(ask, member)
         return answering
 
-    async def announce(self, member_id: int, lease: int) -> None:
+    async def announce(self, member_id: int, lease: int, node_id: str) -> None:
         """Records that a member works, until *lease* ends."""
-        await self.etcd.txn(Txn().put(_live_key(member_id), b"", lease))
+        await self.etcd.txn(Txn().put(_live_key(member_id), node_id.encode(), lease))
 
     async def lock(self, node: str, lease: int) -> bool:
         """Tries to get the right to change the members, until *lease* ends."""
@@ -138,7 +201,7 @@ class Roster:
         """Adds a member without a vote. Returns its id, and all members."""
         request = {"peerURLs": [f"https://{address.etcd_peers}"], "isLearner": True}
         answer = await self.etcd.manage("/cluster/member/add", request)
-        members = [_member(member, has_lease=False) for member in answer["members"]]
+        members = [_member(member, None) for member in answer["members"]]
         return int(answer["member"]["ID"]), members
 
     async def promote(self, member_id: int) -> None:
@@ -170,9 +233,23 @@ class Roster:
 
     async def mounted_nodes(self) -> set[str]:
         """Returns the names of the live nodes."""
-        head = prefix_of(DEFAULT_NAME) + NODES
+        head = PREFIX + NODES
         found, _ = await self.etcd.get_range(*below(head))
         return {kv.key[len(head) :].decode(errors="replace") for kv in found}
+
+    async def create_cluster(self, cluster_id: str, generation: Generation) -> None:
+        """Gives a new etcd the cluster for which its founder has claimed the store."""
+        cluster = Etcd([self._own.endpoint], PREFIX, certificates=self._tls, is_pinned=True)
+        await cluster.txn(cluster_creation(ClusterRecord(FORMAT, cluster_id)))
+        cluster.disconnect()
+        await self.etcd.txn(put_generation(Txn(), generation))
+
+    async def cluster_id(self, store: str) -> str:
+        """Returns the ID of the cluster; "" until a worker has created it with this store."""
+        (kv, _), (used, _) = [await self.etcd.get(PREFIX + key) for key in (FORMAT_KEY, STORE_KEY)]
+        if kv.value is None or used.value != store.encode():
+            return ""
+        return decode(ClusterRecord, kv.key, kv.value).cluster_id
 
     async def token(self) -> TokenRecord | None:
         kv, _ = await self.etcd.get(_TOKEN)
@@ -188,13 +265,17 @@ def _live_key(member_id: int) -> bytes:
     return LIVE + b"%x" % member_id
 
 
-def _member(listed: dict[str, Any], *, has_lease: bool) -> EtcdMember:
+def _member(listed: dict[str, Any], live: bytes | None) -> EtcdMember:
+    """*live*: the value of its key, if it has a lease."""
     peer = _address(listed["peerURLs"][0], 2)
     # a member publishes these itself, each time that it starts
     address = _address(listed["clientURLs"][0], 1) if listed.get("clientURLs") else peer
     name, is_learner = listed.get("name", ""), bool(listed.get("isLearner"))
     moved = None if peer == address else peer
-    return EtcdMember(int(listed["ID"]), name, address, is_learner, has_lease, moved)
+    node_id = (live or b"").decode(errors="replace")
+    return EtcdMember(
+        int(listed["ID"]), name, address, is_learner, live is not None, moved, node_id
+    )
 
 
 def _address(url: str, offset: int) -> Address:

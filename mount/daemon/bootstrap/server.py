@@ -1,7 +1,8 @@
 """Answers on a node's first port: admits new nodes, and renews certificates.
 
 Invariants:
-- Without a valid token or a certificate of the cluster, a client gets only the CA certificate.
+- Without a valid token, the proof of store_proof.py or a certificate of the cluster, a client gets only the CA
+  certificate and what the owner record says too.
 - After REFUSALS wrong tokens, an address gets one more attempt every REFUSAL_S. The log has no line for the others.
 - Connections, their duration and the table of addresses are bounded.
 """
@@ -16,18 +17,29 @@ import socket
 import ssl
 import time
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 import trio
 
 from fs.errors import CkptfsError
+from fs.storage.boards import Board
+from fs.threads import run_in_thread
 from mount.config.settings import ConfigError, check_node
 from mount.daemon.bootstrap import certificates, protocol
 from mount.daemon.bootstrap.certificates import Authority, InvalidPem
-from mount.daemon.bootstrap.protocol import AskAdmission, AskAuthority, AskRenewal, Grant, Question
+from mount.daemon.bootstrap.protocol import (
+    AskAdmission,
+    AskAuthority,
+    AskEntry,
+    AskRenewal,
+    Grant,
+    Question,
+)
 from mount.daemon.bootstrap.roster import Roster, known_members
 from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
-from mount.daemon.bootstrap.tokens import why_refused
+from mount.daemon.bootstrap.store_proof import StoreProof
+from mount.daemon.bootstrap.tokens import NEW_TOKEN, why_refused
 from replicator.cluster.etcd import EtcdError
 from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 
@@ -72,9 +84,20 @@ class RefusalLimit:
 
 
 class JoinServer:
-    """The server of the node with this *state*."""
+    """The server of the node with this *state*. *board*: if it admits nodes through the store.
 
-    def __init__(self, state: StateDir, roster: Roster) -> None:
+    *lag_s*: see decision.Sighting.
+    """
+
+    def __init__(
+        self,
+        state: StateDir,
+        roster: Roster,
+        board: Board | None,
+        lag_s: Callable[[], float | None],
+    ) -> None:
+        self._board = board
+        self._lag_s = lag_s
         self._state = state
         self._roster = roster
         self._limit = RefusalLimit()
@@ -111,17 +134,29 @@ class JoinServer:
     async def _answer(self, question: Question, client: str, names: list[str]) -> Grant:
         try:
             if isinstance(question, AskAuthority):
-                return Grant((self._state.tls / CA).read_text())
+                return Grant(
+                    (self._state.tls / CA).read_text(),
+                    node_id=self._state.node_id(),
+                    generation=self._state.config().generation,
+                    lag_s=self._lag_s(),
+                )
             if isinstance(question, AskAdmission):
-                return await self._admit(question, client)
+                return await self._check_token(question, client)
+            if isinstance(question, AskEntry):
+                return await self._check_proof(question, client)
             if not names:
                 return Grant(refusal="this request needs the certificate of a node")
             if isinstance(question, AskRenewal):
                 return self._issue(question.signing_request, names)
             if isinstance(question, protocol.AskMembers):
-                members = known_members(self._state.tls)
-                return Grant(members=members, has_quorum=self._roster.has_quorum)
-            if (await self._roster.read()).changing.partition(" ")[0] != names[0]:
+                return Grant(
+                    members=known_members(self._state.tls),
+                    has_quorum=self._roster.has_quorum,
+                    generation=self._state.config().generation,
+                )
+            view = await self._roster.read()
+            is_spare = names[0].encode() in view.spares.values()
+            if view.changing.partition(" ")[0] != names[0] and not is_spare:
                 return Grant(refusal="only a new member of etcd gets the key of the authority")
             authority = authority_of(self._state)
             return Grant("" if authority is None else authority.key)
@@ -129,11 +164,11 @@ class JoinServer:
             return Grant(refusal=protocol.NO_QUORUM, may_retry=True)
         except (InvalidPem, ConfigError) as error:
             return Grant(refusal=str(error))
-        except CkptfsError as error:
+        except (CkptfsError, OSError) as error:
             log.error("cannot answer %s: %s", client, error)
             return Grant(refusal="it has failed; see the log of that node", may_retry=True)
 
-    async def _admit(self, question: AskAdmission, client: str) -> Grant:
+    async def _check_token(self, question: AskAdmission, client: str) -> Grant:
         blocked = Grant(refusal=f"too many wrong tokens from {client}; wait {REFUSAL_S:.0f} s")
         if self._limit.is_blocked(client, time.monotonic()):
             return blocked
@@ -144,6 +179,33 @@ class JoinServer:
             self._limit.count(client, time.monotonic())
             log.warning("refused a node at %s: %s", client, refusal.partition(";")[0])
             return Grant(refusal=refusal)
+        return await self._admit(question)
+
+    async def _check_proof(self, question: AskEntry, client: str) -> Grant:
+        if self._board is None:
+            return Grant(
+                refusal=f"it was not mounted with --cluster auto, so a new node needs a token; {NEW_TOKEN}"
+            )
+        if self._limit.is_blocked(client, time.monotonic()):
+            return Grant(refusal=f"too many wrong requests from {client}", may_retry=True)
+        authority, is_founded = authority_of(self._state), self._state.config().first_token is None
+        if authority is None or not (is_founded and self._roster.has_quorum):
+            return Grant(refusal=protocol.NO_QUORUM, may_retry=True)
+        proof = StoreProof(self._board, question.signing_request)
+        if not question.secret and await run_in_thread(
+            proof.answer, authority, abandon_on_cancel=True
+        ):
+            return Grant()
+        if proof.is_secret(authority, question.secret):
+            return await self._admit(question)
+        lack = "read" if question.secret else "write"
+        self._limit.count(client, time.monotonic())
+        log.warning("refused a node at %s: it has not shown that it can %s the store", client, lack)
+        # a shared filesystem may show the request late
+        refusal = f"this node has not shown that it can {lack} {self._board.place}; check its store and its rights"
+        return Grant(refusal=refusal, may_retry=not question.secret)
+
+    async def _admit(self, question: AskAdmission | AskEntry) -> Grant:
         check_node(question.node or "?", {})
         try:
             ipaddress.ip_address(question.host)
@@ -162,7 +224,14 @@ class JoinServer:
     def _issue(self, signing_request: str, names: list[str]) -> Grant:
         authority = authority_of(self._state)
         pem = "" if authority is None else authority.issue(signing_request, names, NODE_DAYS)
-        return Grant(pem, known_members(self._state.tls), shared=self._state.config().shared)
+        config, members = self._state.config(), known_members(self._state.tls)
+        return Grant(
+            pem,
+            members,
+            shared=config.shared,
+            cluster_id=config.cluster_id,
+            generation=config.generation,
+        )
 
 
 def _names_in(certificate: Any) -> list[str]:

@@ -1,7 +1,7 @@
 """The state directory of a node, which survives a reboot.
 
     node.json       name, address and settings of the node; written last, so it marks a complete directory
-    tls/            ca.pem, node.pem, node.key, the addresses of etcd; ca.key if the node has run an etcd member
+    tls/            ca.pem, node.pem, node.key, the addresses of etcd; ca.key if the node has been a member or a spare
     etcd/ etcd.log  only while the node is a member
     token.new       the first token, until the mount has succeeded and it is in the file that the user has chosen
     token lock recover
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import hashlib
 import os
 import shutil
 import socket
@@ -27,9 +28,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from fs.errors import CkptfsError
+from fs.storage.owner import Generation
 from mount.config.settings import JOIN_PORT
 from mount.daemon.bootstrap.tokens import TokenRecord
 from mount.system.exit_status import EXIT_BUSY
+from replicator.cluster.transport.tls import CA, KEY
 
 STATE_FORMAT = 1
 CA_KEY = "ca.key"
@@ -85,6 +88,10 @@ class NodeConfig(msgspec.Struct, frozen=True):
     *shared*: the settings that this node got from the cluster, and gives to nodes that join. *member_id*: of its etcd
     member; 0: none. *first_token*: set on the first node, until etcd has started and stored it. *contact*: the
     address of --join. *quota_bytes*: of its etcd member; 0: etcd's default.
+    *is_auto*: it admits nodes through the store.
+
+    Only in a cluster that heals itself, and once the node knows them: its *cluster_id*, its *store*, and the
+    *generation* of etcd to which this node's member and endpoints belong.
     """
 
     node: str
@@ -95,6 +102,10 @@ class NodeConfig(msgspec.Struct, frozen=True):
     contact: Address | None = None
     quota_bytes: int = 0
     format: int = STATE_FORMAT
+    is_auto: bool = False
+    cluster_id: str = ""
+    store: str = ""
+    generation: Generation = Generation()
 
 
 class _StateFormat(msgspec.Struct):
@@ -180,6 +191,24 @@ class StateDir:
             write_private(path, self.new_token.read_text())
             self.new_token.unlink()
 
+    def node_id(self) -> str:
+        """Returns a name for this node that a replacement with its name and address does not have."""
+        return hashlib.sha256((self.tls / KEY).read_bytes()).hexdigest()[:16]
+
+    def authority(self) -> str:
+        """Returns the fingerprint of the cluster's CA certificate."""
+        from mount.daemon.bootstrap.certificates import fingerprint  # slow to import
+
+        return fingerprint((self.tls / CA).read_text())
+
+    def is_voter(self) -> bool:
+        """Returns whether this node has the database of a member that votes, as far as it knows."""
+        from replicator.cluster.etcd import read_endpoints  # slow to import
+
+        config = self.config()
+        is_member = bool(config.member_id) and self.has_etcd_data()
+        return is_member and config.address.endpoint in read_endpoints(self.tls)
+
     def has_etcd_data(self) -> bool:
         return (self.etcd_data / "member/wal").is_dir()
 
@@ -190,8 +219,13 @@ class StateDir:
 
     def erase_etcd_data(self) -> None:
         """Deletes the data of a member that its cluster has removed."""
+        self.update(member_id=0)  # first, so that a part of it is not taken for a copy
         _remove([self.etcd_data])
-        self.update(member_id=0)
+
+    def forget(self) -> None:
+        """Leaves the node's cluster. The caller has the lock."""
+        _remove(self.path / name for name in _NAMES if name != "lock")
+        self.tls.mkdir(mode=0o700)
 
     def discard(self) -> None:
         """Deletes the node's keys and data, and the directory if it is empty then. Raises StateInUse."""

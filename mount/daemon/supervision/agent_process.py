@@ -15,6 +15,7 @@ import signal
 import subprocess
 from typing import Any
 
+from fs.errors import STORE_LOST
 from fs.syscalls import seqpacket_pair
 from mount.daemon.supervision.worker_process import Worker
 from mount.system import forks
@@ -34,6 +35,7 @@ class AgentProcess:
         self.is_wanted = bool(settings.get("state_dir"))
         self._agent: Worker | None = None
         self._start_after_s = 0.0
+        self.loss = ""  # why the node's cluster no longer has the store
 
     def start(self, *, is_first: bool) -> Worker:
         """Starts it. Raises OSError."""
@@ -59,7 +61,12 @@ class AgentProcess:
 
     def tick(self, now_s: float) -> None:
         """Replaces an agent that has exited."""
-        if self._agent is not None and self._agent.receive() is None:
+        messages = [] if self._agent is None else self._agent.receive()
+        for message in messages or ():
+            if message.get("code") == STORE_LOST:
+                self.loss, self.is_wanted = message["error"], False
+                self._kill()
+        if messages is None:
             log.warning("the agent that runs etcd has exited; starting another one")
             self._kill()
         if self.is_wanted and self._agent is None and now_s >= self._start_after_s:

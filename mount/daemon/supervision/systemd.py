@@ -9,15 +9,16 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+from collections.abc import MutableMapping
 
 
 class Notifier:
     """The connection to the service manager. *enabled*: whether the manager started this very process."""
 
-    def __init__(self, *, enabled: bool) -> None:
-        address = os.environ.pop("NOTIFY_SOCKET", "")
-        watchdog = os.environ.pop("WATCHDOG_USEC", "")
-        is_for_us = os.environ.pop("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+    def __init__(self, *, enabled: bool, environ: MutableMapping[str, str] = os.environ) -> None:
+        address = environ.pop("NOTIFY_SOCKET", "")
+        watchdog = environ.pop("WATCHDOG_USEC", "")
+        is_for_us = environ.pop("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         self._address = address if enabled and address[:1] in ("/", "@") else ""
         self.is_watched = bool(self._address and watchdog.isdigit() and is_for_us)
 

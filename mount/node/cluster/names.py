@@ -115,6 +115,7 @@ class ClusterNames:
                 uploads.publisher,
                 NamesAndRules(self.metadata, access.rules, self.is_in_pair),
                 settings.lease_s,
+                uploads.claim.ownership if self.runs_etcd and not self._is_job else None,
             )
             cycles.commits.bind(self.leader)
         self.election = Election(self.membership, self.metadata, self.leader, self.is_in_pair)

@@ -8,41 +8,31 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import shlex
 import shutil
 import signal
-import sqlite3
 import sys
-import tempfile
-import time
-from collections.abc import Collection, Iterator
 from functools import partial
-from pathlib import Path
 
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
-from fs.metadata.store_identity import arena_id, recorded_store
 from fs.policy.rules import Policy
-from fs.storage.base import ObjectStore
-from fs.storage.options import S3Options, open_store
 from fs.storage.owner import last_owner
 from mount.config import active
-from mount.console.output import count_text, say
-from mount.lifecycle import MountBusy, discard_arena
-from mount.run.leftovers.leftover_files import UNSAVED, LeftoverFiles, LeftVersion
+from mount.console.output import say
+from mount.leftovers.leftover_files import UNSAVED, LeftoverFiles
+from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
+from mount.lifecycle import MountBusy, discard_arena, rename_aside
 from mount.run.node import opening, places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of, own_node
-from mount.run.node.places import ASIDE
 from mount.run.node.start_waits import patiently
 from mount.run.restart.surviving import retire_state
-from mount.system.run_dir import RunDir
+from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import OWNERS_FILE
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
 
 LIMIT_S = 120  # for this program; the next job with one of its stores waits for its lock
-ERRORS = (CkptfsError, OSError, sqlite3.Error)
 _S3_FLAGS = {"endpoint_url": "--s3-endpoint", "region": "--s3-region", "profile": "--s3-profile"}
 
 
@@ -54,10 +44,7 @@ def warn(text: str) -> None:
 
 def set_aside(run: RunDir) -> RunDir:
     """Keeps the files of an unmounted job under another name, without its etcd."""
-    name = f"{run.name}{ASIDE}{time.strftime('%Y%m%dT%H%M%S')}"
-    names = (RunDir(name + "_" * count, run.path.parent) for count in itertools.count())
-    aside = next(other for other in names if not other.path.exists())
-    run.path.rename(aside.path)
+    aside = rename_aside(run)
     for state in (places.state_directory(run), aside.path / places.EARLIER_STATE):
         shutil.rmtree(state, ignore_errors=True)
     return aside
@@ -72,16 +59,16 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
         # after `mv run archived; mkdir run`, the store has another inode
         is_same_run = JobMark.read(aside).store_inode in (0, inode_of(settings.store_directory))
         policy = Policy(settings.at(aside.mountpoint()).rules) if is_same_run else None
-        with _opened(aside) as index:
-            left = LeftoverFiles(aside.arena, index, _store_of(aside, index)).keep_only_unsaved(
+        with opened(aside) as index:
+            left = LeftoverFiles(aside.arena, index, store_of(aside, index)).keep_only_unsaved(
                 policy
             )
-            folder = f"unsaved-{_first_owner(index)[:8]}"
+            folder = f"unsaved-{first_owner(index)[:8]}"
         if not left:
             discard_arena(aside)
             return ""
         when = "" if settings.store_directory else " when no job uses that store"
-        text = f"an earlier start has left {_describe(left)}{because}"
+        text = f"an earlier start has left {describe(left)}{because}"
         if is_same_run:
             text += (
                 "; checkpoints among them are freed once the store has a later save of their series"
@@ -91,14 +78,14 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
         return ""
     except ERRORS as error:
         text = f"an earlier start has left files that cannot be checked ({error}){because}"
-    return f"{text}{_how_to_free(aside)}"
+    return f"{text}{how_to_free(aside)}"
 
 
 def describe_newer_saves(run: RunDir) -> str:
     """Describes the saves that only a warm start would find, with remedies; "" for none. Raises one of ERRORS."""
     unmounting.unmount(run)
-    with _opened(run, as_copy=True) as index:
-        store = _store_of(run, index)
+    with opened(run, as_copy=True) as index:
+        store = store_of(run, index)
         if store and patiently(partial(last_owner, store)) not in _owners(run, index):
             return ""
         files = LeftoverFiles(run.arena, index, store)
@@ -106,14 +93,14 @@ def describe_newer_saves(run: RunDir) -> str:
         if not (left := list(filter(files.may_be_save, newer))):
             if newer:
                 opening.warn(
-                    [f"this job does not see the RAM of the last start, with {_describe(newer)}"]
+                    [f"this job does not see the RAM of the last start, with {describe(newer)}"]
                 )
             return ""
         nodes = sorted(ClusterState(index).members()) if belongs_to_cluster(index) else []
     command = JobMark.read(run).upload_command(nodes if len(nodes) > 1 else [own_node()])
     return (
-        f"the last start has left in RAM {_describe(left)}; to upload them, once its nodes can mount: "
-        f"`{command}`; {_how_to_free(run).strip()}"
+        f"the last start has left in RAM {describe(left)}; to upload them, once its nodes can mount: "
+        f"`{command}`; {how_to_free(run).strip()}"
     )
 
 
@@ -123,11 +110,11 @@ def _free_other(run: RunDir) -> str:
     settings = active.read(run).settings
     is_named = any(word.startswith("--name") for word in JobMark.read(run).options)
     if not settings.durable and (is_named or not run.name.startswith("job-")):
-        return f"{run.name}: files without a store stay for the next job with this --name{_how_to_free(run)}"
+        return f"{run.name}: files without a store stay for the next job with this --name{how_to_free(run)}"
     if unmounting.erase_if_uploaded(run):
         return ""
-    with _opened(run) as index:
-        store, owner = _store_of(run, index), ""
+    with opened(run) as index:
+        store, owner = store_of(run, index), ""
         with contextlib.suppress(CkptfsError):
             owner = last_owner(store) if store else ""
         is_outdated = bool(owner) and owner not in _owners(run, index)
@@ -141,7 +128,7 @@ def _free_other(run: RunDir) -> str:
         if not (left or places.has_etcd_data(run)):
             unmounting.erase(run)
             return ""
-    what = _describe(left) if left else "records of changes that may not be uploaded"
+    what = describe(left) if left else "records of changes that may not be uploaded"
     mark = JobMark.read(run)
     if not mark.options:
         mark = JobMark(_options(run, settings.durable, run.name), has_srun=len(nodes) > 1)
@@ -149,55 +136,13 @@ def _free_other(run: RunDir) -> str:
     if owner:
         command = mark.upload_command(nodes if len(nodes) > 1 else [own_node()])
         remedy = f"\n  to upload them{' (leave dead nodes out)' * (len(nodes) > 1)}: {command}"
-    return f"a job in {settings.durable} has left {what}{remedy}{_how_to_free(run)}"
-
-
-@contextlib.contextmanager
-def _opened(run: RunDir, *, as_copy: bool = False) -> Iterator[Index]:
-    """*as_copy*: for a reader. SQLite opens no file on a full filesystem."""
-    if (lock_fd := run.lock()) is None:
-        raise MountBusy(f"{run.name}: in use")
-    with contextlib.ExitStack() as stack:
-        stack.callback(os.close, lock_fd)
-        path = run.index / "index.sqlite"
-        if as_copy and path.exists():
-            with contextlib.suppress(OSError):
-                elsewhere = stack.enter_context(tempfile.TemporaryDirectory(prefix="ckptfs-"))
-                for file in run.index.glob(f"{path.name}*"):
-                    shutil.copy(file, elsewhere)
-                path = Path(elsewhere, path.name)
-        yield stack.enter_context(contextlib.closing(Index(path, check=False)))
-
-
-def _store_of(run: RunDir, index: Index) -> ObjectStore | None:
-    settings = active.read(run).settings
-    with contextlib.suppress(CkptfsError):
-        store = open_store(settings.durable, S3Options(**settings.s3))
-        if store.describe() == recorded_store(index):  # a variable may name another endpoint now
-            return store
-    return None
-
-
-def _first_owner(index: Index) -> str:
-    identity = ClusterState(index).identity() if belongs_to_cluster(index) else None
-    return arena_id(index) if identity is None else identity.cluster_id
+    return f"a job in {settings.durable} has left {what}{remedy}{how_to_free(run)}"
 
 
 def _owners(run: RunDir, index: Index) -> list[str]:
     with contextlib.suppress(FileNotFoundError):
-        return [_first_owner(index), *(run.path / OWNERS_FILE).read_text().split()]
-    return [_first_owner(index)]
-
-
-def _describe(left: Collection[LeftVersion]) -> str:
-    largest = max(left, key=lambda contents: (bool(contents.keys), contents.size))
-    example = f", such as {largest.keys[0]}" if largest.keys else ""
-    mib = sum(contents.size for contents in left) / (1 << 20)
-    return f"{count_text(len(left), 'file')} that may not be uploaded ({mib:.1f} MiB on {os.uname().nodename}{example})"
-
-
-def _how_to_free(run: RunDir) -> str:
-    return f"\n  to erase them: ckptfs umount {run.name} --discard --force"
+        return [first_owner(index), *(run.path / OWNERS_FILE).read_text().split()]
+    return [first_owner(index)]
 
 
 def _options(run: RunDir, url: str, name: str = "") -> list[str]:
@@ -238,6 +183,6 @@ def main() -> int:
             continue
         except ERRORS as error:
             warn(
-                f"{run.name}: cannot check the files of this ended job ({error}){_how_to_free(run)}"
+                f"{run.name}: cannot check the files of this ended job ({error}){how_to_free(run)}"
             )
     return 0

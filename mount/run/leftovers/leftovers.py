@@ -18,11 +18,10 @@ from functools import partial
 
 from mount.lifecycle import MountBusy
 from mount.run.node import opening, places, unmounting
-from mount.run.node.places import ASIDE
 from mount.run.node.processes import POLL_S, pause_start
 from mount.system import isolated
 from mount.system.quota import user_space
-from mount.system.run_dir import RunDir, is_valid_name
+from mount.system.run_dir import ASIDE, RunDir, is_valid_name
 
 WAIT_S = 15.0
 FIRST_PAUSE_S, MAX_PAUSE_S = 10.0, 300.0

@@ -27,7 +27,6 @@ from mount.system.run_dir import RunDir, base_dir
 
 LOCK_POLL_S = 0.1
 EARLIER_STATE = "earlier-state"  # in a run directory; see mount.run.restart.surviving
-ASIDE = ".aside-"  # in the name of a run directory that no start will use
 
 
 def job_name(settings: Settings, step: JobStep) -> str:

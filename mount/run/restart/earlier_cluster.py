@@ -15,7 +15,6 @@ import stat
 import time
 from collections.abc import Collection, Iterator, Sequence
 
-import msgspec
 import trio
 
 from fs.checkpoints.kinds import WEIGHTS, kind_of
@@ -26,9 +25,8 @@ from fs.metadata.usage import FileUse, usage_in
 from fs.storage.base import ObjectStore
 from fs.storage.directory.attributes import PLAIN_DIRECTORY
 from fs.storage.directory.tree import parent_of
-from fs.storage.object_metadata import key_part, parse_metadata
+from fs.storage.object_metadata import parse_metadata
 from fs.threads import for_each, run_in_thread
-from fs.types import ROOT_NUMBER, InodeNumber
 from fs.writers.writes import role_in_job
 from mount.console.output import say_warnings
 from mount.run.restart.store_changes import (
@@ -51,56 +49,10 @@ from replicator.saves.cluster.keys import MEMBERS
 from replicator.saves.cluster.large_records import LargeRecords
 from replicator.saves.keeper import FOLLOWED, NOTES
 from replicator.writeback.cluster.bucket_import import Importer
+from replicator.writeback.cluster.etcd_tree import EtcdTree, read_unsure
 from replicator.writeback.transfer.collisions import LEFT_BY_KILL, Collision
 
 POLL_S = 0.05
-
-
-class _EtcdTree:
-    """The names and the records of objects in etcd, by object key."""
-
-    def __init__(self) -> None:
-        self.files: dict[str, Record] = {}
-        self.unlisted: set[str] = set()  # directories in which the store may have further names
-        self.places: dict[str, Place] = {}
-        self.names: dict[InodeNumber, list[Place]] = {}
-        self.objects: dict[str, StoredObjectRecord] = {}
-        self.record_keys: dict[str, list[bytes]] = {}  # a restore of etcd can add outdated ones
-
-    @classmethod
-    async def read(cls, etcd: Etcd) -> _EtcdTree:
-        tree = cls()
-        entries: dict[InodeNumber, dict[bytes, Record]] = {}
-        for kv in (await etcd.get_range(*below(b"name/")))[0]:
-            parent, name = records.place_of(kv.key)
-            entries.setdefault(parent, {})[name] = records.decode(kv.key, kv.value or b"")
-        if any(root.is_unlisted for root in entries.get(records.ROOT_PLACE[0], {}).values()):
-            tree.unlisted.add("")
-        waiting = [("", ROOT_NUMBER)]
-        while waiting:
-            prefix, parent = waiting.pop()
-            for name, record in entries.pop(parent, {}).items():
-                key = prefix + key_part(name) + "/" * record.is_dir
-                tree.files[key], tree.places[key] = record, (parent, name)
-                tree.names.setdefault(record.ino, []).append((parent, name))
-                if record.is_dir:
-                    waiting.append((key, record.ino))
-                if record.is_unlisted:
-                    tree.unlisted.add(key)
-        kvs, _ = await etcd.get_range(*below(b"object/"))
-        for kv in sorted(kvs, key=lambda kv: kv.revision):
-            _, key = records.object_of(kv.key)
-            tree.record_keys.setdefault(key, []).append(kv.key)
-            if not tree.is_stored(key):
-                tree.objects[key] = schema.decode(StoredObjectRecord, kv.key, kv.value or b"")
-        return tree
-
-    def is_stored(self, key: str) -> bool:
-        """Returns whether a name has the contents of its recorded object."""
-        file, stored = self.files.get(key), self.objects.get(key)
-        if file is None or stored is None:
-            return False
-        return file.ino == stored.ino and (file.is_dir or file.version == stored.version)
 
 
 async def compare(etcd: Etcd, store: ObjectStore, command: Sequence[str]) -> StoreVerdict:
@@ -109,13 +61,10 @@ async def compare(etcd: Etcd, store: ObjectStore, command: Sequence[str]) -> Sto
     async def ignore(_: Txn) -> None:
         pass
 
-    tree = await _EtcdTree.read(etcd)
+    tree = await EtcdTree.read(etcd)
     kept = await LargeRecords(etcd, ignore).load()
     series = [unpack(SeriesRecord, kept[name]) for name in kept.keys() - {NOTES, FOLLOWED, MEMBERS}]
-    intents, _ = await etcd.get_range(*below(schema.UNSURE))
-    unsure = {
-        key for kv in intents for key in msgspec.json.decode(kv.value or b"[]", type=list[str])
-    }
+    unsure = await read_unsure(etcd)
     return await run_in_thread(
         with_retries, lambda: compare_ram(_ClusterRam(tree, unsure, store), series, command)
     )
@@ -124,7 +73,7 @@ async def compare(etcd: Etcd, store: ObjectStore, command: Sequence[str]) -> Sto
 class _ClusterRam:
     """The OldRam in *tree*. *unsure*: the keys that were about to change at the kill. Raises StoreError."""
 
-    def __init__(self, tree: _EtcdTree, unsure: set[str], store: ObjectStore) -> None:
+    def __init__(self, tree: EtcdTree, unsure: set[str], store: ObjectStore) -> None:
         self._tree = tree
         self._unsure = unsure
         self._implicit = directories_of(tree.objects) - tree.objects.keys() - {""}
@@ -235,7 +184,7 @@ async def follow(etcd: Etcd, store: ObjectStore, verdict: StoreVerdict) -> None:
     if not (changed or verdict.refreshed):
         return
     arenas = await _await_settled(etcd)
-    tree = await _EtcdTree.read(etcd)
+    tree = await EtcdTree.read(etcd)
     for key, stored in verdict.refreshed.items():
         txn = Txn().put(records.object_key(stored.version, stored.ino, key), schema.encode(stored))
         if tree.is_stored(key) and stored.mode != tree.objects[key].mode:
@@ -257,7 +206,7 @@ async def _await_settled(etcd: Etcd) -> set[int]:
         await trio.sleep(POLL_S)
 
 
-async def _forget(etcd: Etcd, tree: _EtcdTree, key: str, arenas: set[int]) -> None:
+async def _forget(etcd: Etcd, tree: EtcdTree, key: str, arenas: set[int]) -> None:
     """Frees a name, and drops the record of its object."""
     txn = Txn()
     for record_key in tree.record_keys.get(key, ()):

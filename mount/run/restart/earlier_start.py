@@ -16,7 +16,6 @@ from pathlib import Path
 import msgspec
 
 from fs.cache.arena import DATA
-from fs.checkpoints.records import SeriesRecord, unpack
 from fs.metadata.bucket_entries import attr_from_metadata
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
@@ -28,6 +27,7 @@ from fs.storage.checksums import digest
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.owner import Owner, last_owner
 from fs.types import ROOT_INO, Attr
+from mount.leftovers.leftover_files import series_in
 from mount.pending_uploads import find_pending_uploads
 from mount.run.node.start_waits import is_outage
 from mount.run.restart.store_changes import (
@@ -41,8 +41,6 @@ from mount.run.restart.store_changes import (
     word_for,
 )
 from mount.system.run_dir import RunDir
-from replicator.saves.keeper import FOLLOWED, NOTES
-from replicator.saves.local_site import NOTE
 from replicator.writeback.transfer.collisions import LEFT_BY_KILL, Collision, record_collisions
 from replicator.writeback.transfer.proof import KnownObject
 
@@ -71,12 +69,6 @@ def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
         if not verdict.obstacle:
             ram.follow(verdict)
     return verdict.obstacle
-
-
-def series_in(index: Index) -> list[SeriesRecord]:
-    rows = index.db.execute("SELECT key,value FROM note WHERE key GLOB ?", (NOTE + "*",))
-    others = NOTE + NOTES, NOTE + FOLLOWED
-    return [unpack(SeriesRecord, data) for key, data in rows if key not in others]
 
 
 class _NodeRam:

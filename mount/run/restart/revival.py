@@ -38,13 +38,12 @@ from mount.system.run_dir import RunDir
 from replicator.cluster import schema
 from replicator.cluster.etcd import Endpoint, Etcd, EtcdError, Txn
 from replicator.cluster.joining import read_members
+from replicator.cluster.schema import GATE, NOBODY
 from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY
 from replicator.saves.cluster.keys import MEMBERS, record_key
 from replicator.saves.cluster.losses import KnownMembers
 from replicator.writeback.cluster.bucket_import import has_store_names
 
-GATE = b"@starting"  # in place of the elected node
-NOBODY = b""
 POLL_S, MEMBERS_POLL_S = 0.01, 0.05
 LOOK_S = 0.5
 T = TypeVar("T")

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
@@ -68,7 +69,7 @@ def _ino_of(value: object) -> InodeNumber | None:
 
 
 def _outdated(
-    rows: list[tuple[bytes, bytes | None, int]], in_etcd: dict[bytes, Record], known_upto: int
+    rows: list[tuple[bytes, bytes | None, int]], in_etcd: dict[bytes, Record], known_upto: float
 ) -> set[bytes]:
     """Returns the keys of rows that must not replace what another node has restored.
 
@@ -508,12 +509,18 @@ class RecordCache:
         }
 
     def compare(
-        self, in_etcd: dict[bytes, bytes], after: int = -1, seen: Collection[bytes] = ()
+        self,
+        in_etcd: dict[bytes, bytes],
+        after: int = -1,
+        seen: Collection[bytes] = (),
+        *,
+        is_fork: bool = False,
     ) -> int:
         """Notes every key that differs from *in_etcd* as changed here. Returns how many differ.
 
         *after*: ignore keys that this node has not read after this revision. *seen*: names that this node has
-        had as etcd has them. If it has no row for one, it was deleted or renamed.
+        had as etcd has them. If it has no row for one, it was deleted or renamed. *is_fork*: etcd has lost nothing
+        up to *after*, and may have been used for long since.
         """
         etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
         renamed = self._renamed_since(etcd_names, seen) if after < 0 else set()
@@ -521,6 +528,10 @@ class RecordCache:
         query = "SELECT key,value,revision FROM record WHERE as_of>? ORDER BY key"
         read = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
         outdated = _outdated(read, etcd_names, after) if after >= 0 else set()
+        if is_fork:
+            # Either side may be the later one, so the times decide about all that was written after the fork.
+            outdated = _outdated(read, etcd_names, math.inf)
+            outdated |= {key for key, _, revision in read if revision <= after}
         rows = [row[:2] for row in read if row[0] not in outdated or self.has_changed(row[0])]
         names = {key: decode(key, value) for key, value in rows if value and key < b"where/"}
         last_ns = max((record.ctime_ns for record in names.values()), default=0)

@@ -13,6 +13,8 @@ Invariants:
   names, has no row, and the name is older than its witness. In doubt the name stays.
 - The record `_era` has a random name, which changes when names are restored. A node that knows another name trusts
   etcd only after it has restored the names that only this node has seen.
+- A cluster that heals itself continues with a whole copy of the database, and records where that copy *forks* from the
+  old history. Each node then adds only what was written after the fork, unless etcd has a later change of it.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from fs.errors import FsError
 from replicator.cluster.etcd import Etcd, EtcdError, Kv, Txn, Unavailable, below
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.offline.witness import Witness
-from replicator.cluster.schema import HISTORY_KEY, HistoryRecord, decode, encode
+from replicator.cluster.schema import FORKS, HISTORY_KEY, HistoryRecord, decode, encode
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -135,6 +137,10 @@ class Restorer:
                 is_own = history.name == self._begun  # an outage has interrupted this worker
                 await self._wait_for_turn(0.0 if is_own else RESTORE_TIMEOUT_S)
                 await self._restore_all(client, replace(history, seen=seen), kv)
+            elif known and (fork := (await client.get(FORKS + known.encode()))[0].value):
+                if self._cache.seen_revision() > int(fork):
+                    await self._restore(client, after=int(fork), is_fork=True)
+                self._accept(history.name)
             else:
                 # the node that has restored etcd may have known less than this one
                 if history.before == known and await self._knows_more(client, history):
@@ -190,7 +196,7 @@ class Restorer:
         await self._etcd.txn(Txn().put(HISTORY_KEY, encode(replace(history, done=True))))
         self._accept(history.name)
 
-    async def _restore(self, client: Etcd, after: int) -> None:
+    async def _restore(self, client: Etcd, after: int, *, is_fork: bool = False) -> None:
         """Restores the keys that this node has read after revision *after* and that etcd lacks or has differently."""
         in_etcd: dict[bytes, bytes] = {}
         seen: set[bytes] = set()
@@ -201,7 +207,7 @@ class Restorer:
             in_etcd |= {kv.key: kv.value or b"" for kv in found}
             seen |= {kv.key for kv in found if kind == b"name/" and kv.revision <= upto}
         with self._index.transaction():
-            count = self._cache.compare(in_etcd, after, seen)
+            count = self._cache.compare(in_etcd, after, seen, is_fork=is_fork)
         log.warning("restoring %d keys that etcd has lost", count)
         self._etcd.seen_revision = 0
         self._etcd.trust()

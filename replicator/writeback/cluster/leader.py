@@ -29,12 +29,16 @@ import trio
 from fs.errors import CkptfsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import SPARE
+from fs.storage.owner import Generation
+from fs.storage.ownership import Ownership
 from fs.threads import Signal, in_parts, in_slices, let_others_run
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.cluster.gathering import Gathering
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.records import object_key, object_of
 from replicator.cluster.schema import (
+    GENERATION_KEY,
+    NOBODY,
     STORE_KEY,
     UNSURE,
     UPLOADS,
@@ -53,7 +57,6 @@ log = logging.getLogger("ckptfs.upload")
 
 POLL_S = 0.1
 ELECTION_RETRY_S = 5.0  # pause after an attempt that failed
-NOBODY = b""
 OBJECTS = b"object/"  # head of the records of all objects
 READERS_S = 1.0  # a reader asks a new publishing node at once
 NAMES_S = 3.0  # etcd may have died after it has sent the records
@@ -77,7 +80,7 @@ class Leader:
     """Takes part in the election as the node *me* (replicator.cluster.schema.owner_name), and publishes if elected.
 
     The node must follow all names while `needs_names` is true. *arena*: the number of this node's arena. `run` must be
-    running.
+    running. *ownership*: of the store, if the cluster heals itself.
     """
 
     def __init__(
@@ -90,7 +93,9 @@ class Leader:
         publisher: Publisher,
         view: ClusterView,
         lease_s: float,
+        ownership: Ownership | None = None,
     ) -> None:
+        self._ownership = ownership
         self._etcd = etcd
         self._me = me.encode()
         self._arena = arena
@@ -276,6 +281,10 @@ class Leader:
         self.needs_names = True
         self.changed.send()
         revision = await self._catch_up()
+        if self._ownership is not None:
+            kv, _ = await self._etcd.get(GENERATION_KEY)
+            generation = Generation() if kv.value is None else decode(Generation, kv.key, kv.value)
+            self._ownership.begin_term(generation)
         if not self._is_elected():
             return
         if any(self._transfer.objects.below(SPARE)):

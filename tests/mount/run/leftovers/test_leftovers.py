@@ -15,7 +15,7 @@ import pytest
 
 from fs.checkpoints.records import pack, unpack
 from fs.storage.manifests import ListedFile, Manifest
-from mount.run.leftovers.leftover_files import supersedes
+from mount.leftovers.leftover_files import supersedes
 from replicator.saves.cluster.held_names import ORDER_BYTES, with_names
 from replicator.saves.cluster.keys import Hold
 from tests.mount.run.lib import Task

@@ -1,4 +1,4 @@
-"""Frees the contents in the RAM of an ended job that its store has, or has superseded. Slow to import.
+"""Frees the contents in the RAM of an ended mount that its store has, or has superseded. Slow to import.
 
 Invariants:
 - The store has a version if the index records its upload, or if an object has its version, size and time.
@@ -18,6 +18,7 @@ from typing import NamedTuple
 from fs.cache.arena import DATA, HELD
 from fs.checkpoints.kinds import BESIDE_SAVES, SMALL_BYTES, WEIGHTS, kind_of
 from fs.checkpoints.names import ASIDE, is_best, is_temporary, recognise
+from fs.checkpoints.records import SeriesRecord, unpack
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
@@ -39,8 +40,9 @@ from fs.storage.manifests import ListedFile, Manifest, read_record
 from fs.storage.object_metadata import parse_metadata
 from fs.types import InodeNumber
 from fs.writers.writes import role_in_job
-from mount.run.restart.earlier_start import series_in
 from replicator.saves.cluster.held_names import read_names
+from replicator.saves.keeper import FOLLOWED, NOTES
+from replicator.saves.local_site import NOTE
 from replicator.writeback.transfer.proof import head_or_none
 
 UNSAVED = "unsaved"  # a folder in an arena that was set aside: its files under their paths
@@ -57,6 +59,12 @@ class LeftVersion(NamedTuple):
     version: int | None
     size: int
     mtime_ns: int
+
+
+def series_in(index: Index) -> list[SeriesRecord]:
+    rows = index.db.execute("SELECT key,value FROM note WHERE key GLOB ?", (NOTE + "*",))
+    others = NOTE + NOTES, NOTE + FOLLOWED
+    return [unpack(SeriesRecord, data) for key, data in rows if key not in others]
 
 
 def supersedes(manifest: Manifest, key: str, mtime_ns: int) -> bool:

@@ -1,0 +1,274 @@
+"""Keeps a running node with the cluster that owns its store: carries out the steps of decision.py.
+
+Invariants:
+- A node reads the record before it starts etcd, while it has no quorum, and as a member every RENEW_S. So the
+  requests of an idle cluster do not grow with its size.
+- The member of an outdated generation does not run.
+- The claim is renewed during a takeover, however long that takes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+
+import msgspec
+import trio
+
+from fs.errors import CkptfsError
+from fs.safety_times import LOOK_S, RENEW_S
+from fs.storage.base import OWNER_KEY, ObjectStore, StoreError
+from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
+from mount.daemon.bootstrap import succession
+from mount.daemon.bootstrap.decision import Situation, Step, decide, next_record
+from mount.daemon.bootstrap.etcd_process import EtcdProcess
+from mount.daemon.bootstrap.owner_watch import OwnerWatch, address_of
+from mount.daemon.bootstrap.roster import Roster, remember_members
+from mount.daemon.bootstrap.spare import Spare
+from mount.daemon.bootstrap.state_dir import CA_KEY, Address, StateDir
+from replicator.cluster.etcd import EtcdError
+
+log = logging.getLogger("ckptfs.bootstrap")
+
+SPARE_LAG_S = 6.0  # members go first, unless their copy is older by more than two rounds
+UNKNOWN_LAG_S = 1e9  # after a restart of the agent
+
+
+class StoreLost(Exception):
+    """The store belongs to another owner than this node's cluster. The text says to whom."""
+
+
+class Healer:
+    """Heals the cluster of the node with this *state*.
+
+    *pausing_rounds*: inside it, the agent leaves the members of etcd alone.
+    `may_run_etcd`: this node's member is not known to be outdated. `problem`: for `ckptfs status`.
+    """
+
+    def __init__(
+        self,
+        state: StateDir,
+        store: ObjectStore,
+        roster: Roster,
+        etcd: EtcdProcess,
+        spare: Spare,
+        pausing_rounds: Callable[[], AbstractAsyncContextManager[None]],
+    ) -> None:
+        self._state = state
+        self._watch = OwnerWatch(store, state)
+        self._roster = roster
+        self._etcd = etcd
+        self._spare = spare
+        self._pausing_rounds = pausing_rounds
+        self._record: Owner | None = None
+        self._looked_s = -math.inf
+        self.has_looked = trio.Event()
+        self.may_run_etcd = state.config().generation.is_ready
+        self.problem = ""
+
+    @property
+    def is_able(self) -> bool:
+        """Whether the cluster would heal without a person, as of the last look."""
+        address = self._record and self._record.cluster
+        return bool(address and all(node.id for node in address.nodes))
+
+    def contacts(self) -> list[Address]:
+        return list(map(address_of, self._listed()))
+
+    def _listed(self) -> tuple[ListedNode, ...]:
+        """Returns the nodes in the record, as of the last look."""
+        return self._record.cluster.nodes if self._record and self._record.cluster else ()
+
+    def lag_s(self) -> float | None:
+        """Returns for how long this node's copy of the database has been cut off; None if it could not take over."""
+        is_voter = self._state.is_voter()
+        if not (is_voter or self._spare.revision) or not (self._state.tls / CA_KEY).exists():
+            return None
+        lag_s = min(UNKNOWN_LAG_S, time.monotonic() - self._roster.answered_s)
+        return lag_s if is_voter else lag_s + SPARE_LAG_S
+
+    async def run(self) -> None:
+        """Runs until cancelled. Raises StoreLost."""
+        while True:
+            if self._is_due():
+                try:
+                    await self._step()
+                except (CkptfsError, OSError) as error:
+                    self.problem = "" if self._roster.has_quorum else f"cannot heal now: {error}"
+                    self._looked_s = time.monotonic()
+                self.has_looked.set()
+            await trio.sleep(LOOK_S / 8)
+
+    def _is_due(self) -> bool:
+        waited_s, view = time.monotonic() - self._looked_s, self._roster.view
+        if view is None or not (self._roster.has_quorum and self.may_run_etcd):
+            return waited_s >= LOOK_S
+        if not self._state.is_voter():
+            return False  # if the members stop, it loses its quorum
+        return waited_s >= (RENEW_S if self._nodes() == self._listed() else LOOK_S / 2)
+
+    def _me(self) -> ListedNode:
+        address = self._state.config().address
+        return ListedNode(self._state.node_id(), *address, is_member=self._state.is_voter())
+
+    def _nodes(self) -> tuple[ListedNode, ...]:
+        """Returns the nodes to list: those with a current copy, as far as this node knows."""
+        view, me = self._roster.view, self._me()
+        others = view.with_copies() if view is not None and self._roster.has_quorum else ()
+        nodes = {node.id or str(address_of(node)): node for node in others}
+        nodes |= {me.id: me} if me.is_member else {}
+        return tuple(sorted(nodes.values(), key=address_of))
+
+    async def _look(self) -> Situation:
+        has_quorum = self._roster.has_quorum and self.may_run_etcd
+        now = await self._watch.look(has_quorum=has_quorum)
+        if has_quorum:  # after a pause of this node, its last round proves nothing
+            with contextlib.suppress(EtcdError):
+                await self._roster.read()
+        self._record, self._looked_s = now.record, time.monotonic()
+        return now._replace(
+            is_mounted=True,
+            has_quorum=has_quorum and self._roster.has_quorum,
+            generation=self._state.config().generation,
+            lag_s=self.lag_s(),
+        )
+
+    async def _step(self) -> None:
+        now = await self._look()
+        step, self.problem = decide(now), ""
+        if step in (Step.FOUND, Step.JOIN, Step.WAIT):
+            raise StoreLost(self._describe_loss(now))
+        if not self._state.config().cluster_id:
+            step = step if step in (Step.FOLLOW, Step.STAND_BY) else Step.STAY
+        elif record := next_record(now, step, self._watch.own_record(self._nodes()), self._me()):
+            if not await self._watch.write(record, is_decisive=step is Step.TAKE_OVER):
+                self._looked_s = -math.inf  # another node was faster
+                return
+            self._record = record
+        address = None if self._record is None else self._record.cluster
+        if step is Step.CLAIM:
+            url = self._watch.store.url(OWNER_KEY)
+            log.warning("%s was deleted or is no record of ckptfs; wrote it again", url)
+        elif step is Step.DISSOLVE:
+            raise StoreLost("no node with a current copy of the cluster's file names is left")
+        elif address is None:
+            pass
+        elif step is Step.TAKE_OVER:
+            async with self._pausing_rounds():
+                await self._take_over(address.generation)
+        elif step is Step.FOLLOW:
+            async with self._pausing_rounds():
+                await self._follow(address)
+        elif step is Step.STAND_BY:
+            await self._stand_by(address)
+        self.may_run_etcd = step is not Step.STAND_BY and self._state.config().generation.is_ready
+
+    def _describe_loss(self, now: Situation) -> str:
+        assert now.record is not None
+        is_dissolved = now.record.id.startswith(f"{now.cluster_id}-")
+        owner = "another cluster" if now.record.process is None else now.record.name
+        what = "this node's cluster has lost all its file names" if is_dissolved else ""
+        return f"{self._watch.store.describe()}: {what or f'it was taken over by {owner}'}"
+
+    async def _stand_by(self, address: ClusterAddress) -> None:
+        nodes = ", ".join(node.host for node in address.nodes[:1]) or "no node"
+        self.problem = (
+            f"{self._watch.store.url(OWNER_KEY)} names generation {address.generation.number} of etcd, which does "
+            f"not answer yet ({nodes}); if this lasts, check the network, and who writes to the store"
+        )
+        if self.may_run_etcd or self._etcd.pid is not None:
+            async with self._pausing_rounds():
+                self.may_run_etcd = False
+                await self._etcd.stop(0)
+
+    async def _follow(self, address: ClusterAddress) -> None:
+        log.warning("following generation %d of etcd", address.generation.number)
+        await self._etcd.stop(0)
+        self._state.erase_etcd_data()
+        remember_members(
+            self._state.tls, [address_of(one) for one in address.nodes if one.is_member]
+        )
+        self._state.update(generation=address.generation, first_token=None)
+
+    async def _take_over(self, generation: Generation) -> None:
+        """Prepares a generation that the store has given to this node, or finishes that."""
+        state, self.may_run_etcd = self._state, False
+        if not generation.is_ready:
+            log.warning(
+                "etcd has lost its quorum; this node begins generation %d", generation.number
+            )
+            state.update(generation=generation)
+            if not await self._prepare_while_renewing(generation):
+                return
+            generation = msgspec.structs.replace(generation, is_ready=True)
+            if not await self._record_as(generation):
+                return
+        if self._etcd.pid is None:
+            self._etcd.start()
+        await succession.open_gate(state, generation)
+        state.update(generation=generation)
+        log.warning("etcd has a quorum again, with this node as its only member")
+
+    async def _prepare_while_renewing(self, generation: Generation) -> bool:
+        """Returns False if another node has taken over meanwhile, or if the copy is of no use."""
+        is_prepared, errors = False, list[Exception]()
+
+        async def renew() -> None:
+            while True:
+                await trio.sleep(RENEW_S)
+                with contextlib.suppress(CkptfsError):
+                    if not await self._record_as(generation):
+                        nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(renew)
+            try:
+                is_prepared = await self._prepare(generation)
+            except (CkptfsError, OSError) as error:
+                errors.append(error)
+            nursery.cancel_scope.cancel()
+        if errors:
+            raise errors[0]
+        return is_prepared
+
+    async def _prepare(self, generation: Generation) -> bool:
+        state, spare, store = self._state, self._spare, self._watch.store
+        if not state.is_voter():
+            await succession.become_member(state, self._etcd, dict(spare.keys), spare.revision)
+        knowledge = await succession.begin(state, self._etcd, generation)
+        while True:
+            try:
+                unseen = await succession.compare_with_store(state, store, knowledge)
+                break
+            except StoreError as error:
+                self.problem = f"cannot heal now: {error}"
+                await trio.sleep(LOOK_S)
+        if unseen:
+            log.warning("this node's copy of etcd is older than %s; deleting it", store.url(unseen))
+            await self._etcd.stop(0)
+            state.erase_etcd_data()
+        return not unseen
+
+    async def _record_as(self, generation: Generation) -> bool:
+        """Renews the record of this node's generation. Returns False if it has another one."""
+        while True:
+            now = await self._watch.look(has_quorum=True)
+            record, address = now.record, now.address
+            if record is None or address is None or record.id != now.cluster_id:
+                return False
+            if (address.generation.number, address.generation.by) != (
+                generation.number,
+                generation.by,
+            ):
+                return False
+            # From now on the store changes again, so the copies of the other nodes are outdated.
+            nodes = (self._me(),) if generation.is_ready else address.nodes
+            address = ClusterAddress(address.authority, generation, nodes, now.now_ns)
+            record = msgspec.structs.replace(record, renewed_ns=now.now_ns, cluster=address)
+            if await self._watch.write(record, is_decisive=generation.is_ready):
+                self._record = record
+                return True

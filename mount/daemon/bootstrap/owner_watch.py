@@ -1,0 +1,148 @@
+"""Reads and writes the store's owner record for one node, and collects the facts for decision.py.
+
+Invariant: a write replaces only the record of the last `look`. Other nodes are asked after that record was read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from functools import partial
+from typing import Any
+
+import msgspec
+import trio
+
+from fs.errors import CkptfsError
+from fs.storage.base import OWNER_KEY, KeyTaken, ObjectStore, StoreError
+from fs.storage.liveness import Silence
+from fs.storage.options import S3Options, open_store
+from fs.storage.owner import ClusterAddress, ListedNode, Owner, read_record
+from fs.threads import run_in_thread
+from mount.config.settings import DEFAULT_NAME
+from mount.daemon.bootstrap import protocol
+from mount.daemon.bootstrap.decision import Sighting, Situation
+from mount.daemon.bootstrap.roster import known_members
+from mount.daemon.bootstrap.state_dir import Address, StateDir
+
+ANSWER_S = 2.0
+# A directory compares the old record before it renames the new one, so two writers can both succeed.
+READ_BACK_S = 0.5
+
+
+def store_of(settings: dict[str, Any]) -> ObjectStore:
+    """Opens the store of some settings, without connecting to it. Raises CkptfsError."""
+    return open_store(settings["durable"], S3Options(**settings["s3"]))
+
+
+def address_of(node: ListedNode) -> Address:
+    return Address(node.host, node.port)
+
+
+class OwnerWatch:
+    """The record in *store*, as the node with this *state* sees it. The methods raise StoreError, Owned.
+
+    `strangers`: the listed addresses at which a node of another cluster has answered.
+    """
+
+    def __init__(self, store: ObjectStore, state: StateDir) -> None:
+        self.store = store
+        self.strangers: list[Address] = []
+        self._state = state
+        self._etag = ""
+        self._unrenewed, self._unled, self._gone = Silence(), Silence(), Silence()
+
+    @property
+    def has_seen_renewal(self) -> bool:
+        """Whether the record has changed between two looks."""
+        return self._unrenewed.broken_s > -math.inf
+
+    async def look(self, *, has_quorum: bool = False) -> Situation:
+        """Returns the situation, without the facts that only a running node has."""
+        record, self._etag = await run_in_thread(read_record, self.store, abandon_on_cancel=True)
+        now = Situation(record, time.time_ns(), is_damaged=record is None and bool(self._etag))
+        if self._state.is_enrolled():
+            config = self._state.config()
+            now = now._replace(
+                node_id=self._state.node_id(),
+                cluster_id=config.cluster_id or self._presumed_id(record),
+                generation=config.generation,
+            )
+        address = now.address
+        is_own = record is not None and record.id == now.cluster_id
+        is_calm = has_quorum and is_own and (not address or address.generation == now.generation)
+        answers, are_gone = ((), False) if is_calm else await self._ask_nodes(address, now)
+        now_s, restart = time.monotonic(), object()
+        led = address and (address.generation, address.led_ns)
+        return now._replace(
+            has_quorum=has_quorum,
+            answers=answers,
+            unrenewed_s=self._unrenewed.look(self._etag, now_s),
+            unled_s=self._unled.look(restart if is_calm else led, now_s),
+            gone_s=self._gone.look(are_gone or restart, now_s),
+        )
+
+    def _presumed_id(self, record: Owner | None) -> str:
+        """Returns the cluster of a node that has not learned its ID yet: one of 0.8.0, or one that has just joined."""
+        if record is None:
+            return "unknown"
+        is_own = record.cluster is None or record.cluster.authority == self._state.authority()
+        return record.id if is_own else "unknown"
+
+    async def _ask_nodes(
+        self, address: ClusterAddress | None, now: Situation
+    ) -> tuple[tuple[Sighting, ...], bool]:
+        """Returns the answers of the listed nodes, and whether all other members are provably gone."""
+        answers: list[Sighting] = []
+        strangers: list[Address] = []
+        members = set(known_members(self._state.tls)) if now.cluster_id else set()
+        running = members - {self._state.config().address} if members else set()
+        has_others = bool(running)
+
+        async def ask(node: ListedNode, authority: str) -> None:
+            with contextlib.suppress(CkptfsError):
+                if (pem := await protocol.pinned_authority(address_of(node), authority)) is None:
+                    strangers.append(address_of(node))
+                    return
+                context = protocol.anonymous_context(pem)  # only now it proves that it has a key
+                grant = await protocol.ask(address_of(node), context, protocol.AskAuthority())
+                if grant.node_id == node.id:  # a replacement can have the same address
+                    answers.append(Sighting(grant.generation, grant.lag_s))
+
+        async def knock(member: Address) -> None:
+            if await protocol.refuses(member):
+                running.discard(member)
+
+        with trio.move_on_after(ANSWER_S):
+            async with trio.open_nursery() as nursery:
+                for member in list(running):
+                    nursery.start_soon(knock, member)
+                for node in address.nodes if address else ():
+                    if address and (not now.node_id or node.id != now.node_id):
+                        nursery.start_soon(ask, node, address.authority)
+        self.strangers = strangers
+        return tuple(answers), has_others and not running
+
+    def own_record(self, nodes: tuple[ListedNode, ...]) -> Owner:
+        """Returns the record of this node's cluster, for decision.next_record."""
+        config = self._state.config()
+        address = ClusterAddress(self._state.authority(), config.generation, nodes)
+        return Owner(config.cluster_id, f"cluster {DEFAULT_NAME}", cluster=address)
+
+    async def write(self, record: Owner, *, is_decisive: bool = False) -> bool:
+        """Returns whether the record was written. *is_decisive*: the node acts on that, so it is read again."""
+        put = partial(self.store.put, OWNER_KEY, msgspec.json.encode(record), {}, self._etag)
+        try:
+            await run_in_thread(put, abandon_on_cancel=True)
+        except StoreError as error:
+            # Ceph answers the loser of a race with 500 or 412, and the reply to the winner can be lost.
+            found, etag = await run_in_thread(read_record, self.store, abandon_on_cancel=True)
+            if etag == self._etag and not isinstance(error, KeyTaken):
+                raise
+            return found == record
+        if not (is_decisive and self.store.limits.names_are_paths):
+            return True
+        await trio.sleep(READ_BACK_S)
+        found, _ = await run_in_thread(read_record, self.store, abandon_on_cancel=True)
+        return found == record

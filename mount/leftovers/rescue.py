@@ -1,0 +1,57 @@
+"""Sets the RAM of a node aside whose cluster has lost its store, so that the node can join the new one.
+
+Invariant: only contents that the store has, or has superseded, are freed. The rest stays under its paths, and the
+status of the new mount says how to copy it. In their old places, these files could undo later work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+
+from fs.policy.rules import Policy
+from mount.config import active
+from mount.leftovers.leftover_files import UNSAVED, LeftoverFiles
+from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
+from mount.lifecycle import discard_arena, rename_aside
+from mount.system.run_dir import ASIDE, RunDir
+from mount.system.shared_state import RESCUE_FILE
+from replicator.cluster.cluster_state import belongs_to_cluster
+
+
+def rescue_other_cluster(run: RunDir, cluster_id: str) -> str:
+    """Frees the name of an unmounted arena of another cluster than this one. Returns a warning, or ""."""
+    if not cluster_id or not run.has_data() or run.is_of_job():
+        return ""
+    try:
+        with opened(run) as index:
+            if not belongs_to_cluster(index) or first_owner(index) == cluster_id:
+                return ""
+    except ERRORS:
+        return ""  # the mount says what is wrong with it
+    # the store may have later saves by now
+    for note in run.path.parent.glob(f"{run.name}{ASIDE}*/{RESCUE_FILE}"):
+        _free(RunDir(note.parent.name, run.path.parent))
+    return _free(rename_aside(run))
+
+
+def _free(aside: RunDir) -> str:
+    try:
+        policy = Policy(active.read(aside).settings.at(aside.mountpoint()).rules)
+        with opened(aside) as index:
+            files = LeftoverFiles(aside.arena, index, store_of(aside, index))
+            left = files.keep_only_unsaved(policy)
+            folder = os.path.join(aside.mountpoint(), f"unsaved-{first_owner(index)[:8]}")
+        if not left:
+            discard_arena(aside)
+            return ""
+        command = shlex.join(["cp", "-RLT", str(aside.arena / UNSAVED), folder])
+        text = f"{describe(left)}; to keep them: {command}"
+    except ERRORS as error:
+        text = f"files that cannot be checked ({error})"
+    text = f"this node's earlier cluster has lost the store, and has left {text}; {how_to_free(aside).strip()}"
+    with contextlib.suppress(OSError):
+        (aside.path / RESCUE_FILE).touch(mode=0o600)
+        (aside.path / RESCUE_FILE).write_text(text, errors="replace")
+    return text
