@@ -19,7 +19,7 @@ from tests.deploy.platforms import downloads
 from tests.support.waiting import wait_until
 
 GATEWAY = "10.99.0.254"
-NUMBERS = (1, 2, 3)
+HOSTS = "".join(f"10.99.0.{number} node-{number}\n" for number in range(1, 10))
 TIMEOUT_S = 280  # of a command, a boot or a shutdown: less than ckptfs waits for a silent store
 ENV = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
 PACKAGES = "systemd-sysv dbus libpam-systemd openssh-server openssh-client iproute2 fuse3 e2fsprogs"
@@ -52,8 +52,6 @@ def system_root() -> Path:
         subprocess.run(["cp", "-a", bare, root], check=True)
         subprocess.run(["cp", "/etc/hosts", "/etc/resolv.conf", root / "etc"], check=True)
         subprocess.run(["chroot", root, "sh", "-ec", INSTALL], env=ENV, check=True)
-        hosts = "".join(f"10.99.0.{number} node-{number}\n" for number in NUMBERS)
-        (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
         (root / "etc/resolv.conf").write_text("")
         (root / "etc/systemd/system/cable.service").write_text(NETWORK)
         (root / "etc/systemd/system/multi-user.target.wants/cable.service").symlink_to(
@@ -65,7 +63,9 @@ def system_root() -> Path:
 
 def create_switch() -> None:
     """Connects later nodes with each other, and with GATEWAY on this side."""
-    script = f"ip link add switch type bridge; ip address add {GATEWAY}/24 dev switch; ip link set switch up"
+    # Without a hardware address of its own, a bridge has that of a port, and changes it when that node goes.
+    script = f"""ip link add switch address 02:00:00:00:00:fe type bridge
+        ip address add {GATEWAY}/24 dev switch; ip link set switch up"""
     subprocess.run(["sh", "-ec", script], check=True)
 
 
@@ -96,6 +96,7 @@ class BootedNode:
         subprocess.run(["mount", "-t", "overlay", "-o", layers, "overlay", self.root], check=True)
         subprocess.run(["sh", "-ec", CABLE, "-", self.name, f"10.99.0.{number}"], check=True)
         (self.root / "etc/hostname").write_text(f"{self.name}\n")
+        (self.root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{HOSTS}")
         (self.root / "etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
         # the usual mode, which a container that runs the tests may lack
         subprocess.run(["mknod", "-m", "666", directory / "fuse", "c", "10", "229"], check=True)
@@ -160,10 +161,14 @@ class BootedNode:
         """Returns the output and the errors of a script, which must succeed."""
         return output_of(self.start(script))
 
+    def start_login(self, script: str, user: str = "root") -> subprocess.Popen[str]:
+        """Like `start`, in a login session."""
+        ssh = f"ssh localhost {shlex.quote(f'set -e; {script}')}"
+        return self.start(f"setpriv --reuid={user} --regid={user} --init-groups {ssh}")
+
     def login(self, script: str, user: str = "root") -> str:
         """Like `run`, in a login session."""
-        ssh = f"ssh localhost {shlex.quote(f'set -e; {script}')}"
-        return self.run(f"setpriv --reuid={user} --regid={user} --init-groups {ssh}")
+        return output_of(self.start_login(script, user))
 
     def journal(self, boot: int = 0) -> str:
         """Returns the journal of this boot, or with -1 of the one before."""
@@ -179,8 +184,14 @@ class BootedNode:
     def wait_until_off(self) -> None:
         self._nspawn.wait(TIMEOUT_S)
 
+    def unplug(self) -> None:
+        """Cuts the network, so that nobody hears the sockets close at a loss of power."""
+        subprocess.run(["ip", "link", "set", self.name, "nomaster"], check=True)
+
     def close(self) -> None:
-        """Cuts the power, and prints the journal, which pytest shows after a failure."""
+        """Cuts the power, frees the address, and prints the journal, which pytest shows after a failure."""
+        if not self.root.is_mount():
+            return
         if self._nspawn is not None and not self.is_off:
             os.kill(self._init_pid() or self._nspawn.pid, signal.SIGKILL)
             self.wait_until_off()
