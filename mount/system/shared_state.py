@@ -8,7 +8,7 @@ SHARED_FORMAT_WITH_LOCKS = 2
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
 AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
-BOARD_FILE = "board"  # of a job's node: the private directory through which nodes are admitted
+BOARD_FILE = "board"  # of a job's node: "SESSION PLACE" of the board that admits nodes
 RESCUE_FILE = "rescued"  # of an arena that was set aside: a warning about its unsaved files
 OWNERS_FILE = "owners"  # of a job's node: the owners of the store for which its arena counts
 RELOAD_FILE = "reload.json"  # changed settings for the next worker

@@ -27,12 +27,17 @@ class Release:
     def __init__(self, site, name, commit):
         self.site, self._command = site, install(site.base / name, commit)
 
-    def start(self, job, nodes, script):
+    @contextlib.contextmanager
+    def starting(self):
         def spawn(arguments, server, **options):
             return subprocess.Popen([*self._command, *arguments[1:]], **options)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("tests.mount.run.lib.Script", spawn)
+            yield
+
+    def start(self, job, nodes, script):
+        with self.starting():
             return srun(self.site, job, nodes, script)
 
     def login(self, *words, status=0):
@@ -73,6 +78,22 @@ def test_live_job_is_recognised(releases, nodes):
     assert (job["state"], job["name"][:5], job["unsaved"]) == ("running", "job 1", [])
     finish(site, *trainer, *evaluation)
     assert visitor.job()["state"] == "ended"
+
+
+@pytest.mark.services
+def test_new_node_joins_a_job_that_hands_out_a_token(tmp_path):
+    with contextlib.closing(JobSite(tmp_path)) as site:
+        flags, elastic = ("--listen", "127.0.0.1"), {"PET_NNODES": "1:2"}
+        with Release(site, "owner", "964da90").starting():  # 0.8.0
+            (old,) = site.start_ranks({"a": "echo ready; await end"}, *flags, **elastic)
+        old.until_printed("ready")
+        (new,) = site.start_ranks(
+            {"b": 'echo 1 > "$CKPTFS_DIR/w.pt"; echo ready'}, *flags, **elastic
+        )
+        new.until_printed("ready")
+        assert (old.node.path / "w.pt").read_text() == "1\n"
+        finish(site, old, new)
+        assert site.is_released() and site.leftovers() == []
 
 
 def test_history_is_continued_and_reported_by_both(releases):

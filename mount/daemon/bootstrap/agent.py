@@ -27,6 +27,7 @@ from typing import Any
 import trio
 
 from fs.errors import STORE_LOST, CkptfsError, CodedError
+from fs.storage.boards import Board
 from fs.storage.owner import Generation
 from mount.daemon.bootstrap import plan, protocol, succession
 from mount.daemon.bootstrap.arrival import START_S
@@ -40,7 +41,7 @@ from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
 from mount.daemon.bootstrap.server import JoinServer
 from mount.daemon.bootstrap.spare import Spare
 from mount.daemon.bootstrap.state_dir import StateDir
-from mount.daemon.bootstrap.store_proof import admission_board
+from mount.daemon.bootstrap.store_proof import admission_board, job_board
 from mount.monitoring import log_format
 from mount.system import small_files
 from mount.system.shared_state import AGENT_FILE
@@ -88,7 +89,9 @@ class Agent:
             self._healer = Healer(
                 state, store, self._roster, self._etcd, self._spare, self._pausing_rounds
             )
-        board = admission_board(store, None) if state.config().is_auto else None
+        board: Board | None = job_board(Path(arguments["run_dir"]), settings) if is_job else None
+        if store is not None and state.config().is_auto:
+            board = admission_board(store)
         lag_s = self._healer.lag_s if self._healer else (lambda: None)
         self._server = JoinServer(state, self._roster, board, lag_s)
         self._turn = trio.Lock()  # of a round, or of the healer

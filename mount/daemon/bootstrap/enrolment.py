@@ -26,11 +26,12 @@ from msgspec.structs import replace
 from fs.errors import STORE_OWNED, CkptfsError, CodedError
 from fs.storage.base import ObjectStore
 from fs.storage.owner import ClusterAddress
+from fs.threads import run_in_thread
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.patience import patience_of
 from mount.config.settings import AUTO, JOIN_ADVICE, ConfigError, Settings, check_node
 from mount.daemon.bootstrap import certificates, own_address, protocol
-from mount.daemon.bootstrap.admission import Applicant
+from mount.daemon.bootstrap.admission import REMOVAL_S, Applicant
 from mount.daemon.bootstrap.arrival import Arrival, Ways, withdraw
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
@@ -46,7 +47,7 @@ from mount.daemon.bootstrap.state_dir import (
     StateDir,
     write_private,
 )
-from mount.daemon.bootstrap.store_proof import admission_board
+from mount.daemon.bootstrap.store_proof import JobBoard, admission_board, job_board
 from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S, NEW_TOKEN, JoinToken
 from mount.system.run_dir import RunDir
 from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
@@ -82,7 +83,8 @@ class Enrolment(NamedTuple):
                 )
         if self._is_auto:
             loaded.check_complete()
-        if self.given.join and not self.state.is_enrolled() and self.token_file is None:
+        is_joining = self.given.join and not self.state.is_enrolled()
+        if is_joining and self.token_file is None and self._job_board() is None:
             self._token()
         find_etcd()
         # a node that joins may have rules for a store of which it does not know yet
@@ -155,8 +157,7 @@ class Enrolment(NamedTuple):
         elif (target := self._target()) is None:
             self._found(loaded)
         else:
-            is_job = bool(self.given.name) and RunDir(self.given.name).is_of_job()
-            patience = patience_of(loaded.settings, loaded.origins, is_job=is_job)
+            patience = patience_of(loaded.settings, loaded.origins, is_job=self._is_job)
             node, address = self._new_identity(loaded, [target])
             grant = trio.run(self._admission, target, node, address, math.isinf(patience.give_up_s))
             self._save(node, address, grant)
@@ -186,6 +187,17 @@ class Enrolment(NamedTuple):
     @property
     def _is_auto(self) -> bool:
         return self.given.cluster == AUTO
+
+    @property
+    def _is_job(self) -> bool:
+        return bool(self.given.name) and RunDir(self.given.name).is_of_job()
+
+    def _job_board(self) -> JobBoard | None:
+        """Returns the board through which a node of a job is admitted. A job of 0.8.0 hands out a token instead."""
+        if not self._is_job or self.token_file is not None:
+            return None
+        settings = {"durable": self.given.durable, "s3": self.given.s3}
+        return job_board(RunDir(self.given.name).path, settings)
 
     @property
     def _flag(self) -> str:
@@ -249,7 +261,7 @@ class Enrolment(NamedTuple):
         for name, text in (files | {CERTIFICATE: certificate}).items():
             write_private(state.tls / name, text)
         token = JoinToken(certificates.fingerprint(authority.certificate))
-        if not self._is_auto:  # otherwise nobody learns it
+        if not (self._is_auto or self._is_job):  # otherwise nobody learns it
             if self.token_file is not None:
                 write_private(self.token_file, "", dry_run=True)
             write_private(state.new_token if self.token_file else state.token, token.text())
@@ -265,7 +277,7 @@ class Enrolment(NamedTuple):
         targets = [address_of(node) for node in cluster.nodes]
         random.shuffle(targets)
         node, address = self._new_identity(loaded, targets)
-        board = admission_board(store, None) if self._is_auto else None
+        board = admission_board(store) if self._is_auto else None
         applicant = Applicant(self.state, node, address)
         attempts: list[Callable[[], Awaitable[Grant]]] = []
         for target in targets:
@@ -284,22 +296,20 @@ class Enrolment(NamedTuple):
     async def _admission(
         self, target: Address, node: str, address: Address, is_patient: bool = False
     ) -> Grant:
-        """Gets and stores a certificate with the token. Retries while the cluster does not answer.
+        """Gets and stores a certificate, with the token or through the job's board.
 
         *is_patient*: only the time between refusals counts, and silence has no limit.
         """
-        token, applicant = self._token(), Applicant(self.state, node, address)
-        problem, refused_s = f"{target}: no answer", 0.0
-        with trio.move_on_after(math.inf if is_patient else JOIN_S):
-            while refused_s < JOIN_S:
-                try:
-                    return await applicant.with_token(target, token)
-                except NoGrant as error:
-                    problem = str(error)
-                    if is_patient and not isinstance(error, protocol.SilentNode):
-                        refused_s += RETRY_S
-                    await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
-        raise CkptfsError(f"cannot join within {JOIN_S:.0f} s: {problem}")
+        applicant = Applicant(self.state, node, address)
+        if (board := self._job_board()) is None:
+            attempt = partial(applicant.with_token, target, self._token())
+            return await _repeat(attempt, target, is_patient=is_patient)
+        try:
+            attempt = partial(applicant.with_store, target, board, None)
+            return await _repeat(attempt, target, is_patient=is_patient)
+        finally:
+            with trio.move_on_after(REMOVAL_S):
+                await run_in_thread(board.clear, abandon_on_cancel=True)
 
     def _resume(self, loaded: LoadedSettings) -> None:
         state, config, settings = self.state, self.state.config(), loaded.settings
@@ -337,6 +347,23 @@ class Enrolment(NamedTuple):
             context = TlsContexts(self.state.tls).client
             members = await protocol.search_members([target], context, config.generation)
             remember_members(self.state.tls, members)
+
+
+async def _repeat(
+    attempt: Callable[[], Awaitable[Grant]], target: Address, *, is_patient: bool
+) -> Grant:
+    """Repeats an attempt to join while the cluster does not answer. Raises CkptfsError."""
+    problem, refused_s = f"{target}: no answer", 0.0
+    with trio.move_on_after(math.inf if is_patient else JOIN_S):
+        while refused_s < JOIN_S:
+            try:
+                return await attempt()
+            except NoGrant as error:
+                problem = str(error)
+                if is_patient and not isinstance(error, protocol.SilentNode):
+                    refused_s += RETRY_S
+                await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+    raise CkptfsError(f"cannot join within {JOIN_S:.0f} s: {problem}")
 
 
 def as_given(loaded: LoadedSettings) -> LoadedSettings:

@@ -3,35 +3,120 @@
     request.KEY    empty; from the node whose public key has the hash KEY
     answer.KEY     from the cluster: the fingerprint of its authority, and a secret for that key
 
+The nodes of a job use the board on which they have met, and the names request.SESSION.KEY and answer.SESSION.KEY.
+
 Invariants:
 - Only a writer can leave a request, and only a reader learns the secret.
 - The secret admits only that key, so it is of no use to others who read it, also in a versioned bucket.
 - A node accepts only an authority that the answer names.
 - In a directory, the notes are on a board that only the user who mounts can enter.
+- A node of a job joins only the cluster of its own start, even if a later one has the same address and store.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hmac
+import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
 
-from fs.storage.base import ObjectMissing, ObjectStore
-from fs.storage.boards import ERRORS, Board, PrivateBoard, board_in_store
+from fs.storage.base import ObjectMissing, ObjectStore, StoreError, StoreRefused, lacks_space
+from fs.storage.boards import ERRORS, Board, BucketBoard, PrivateBoard, board_in_store
+from fs.storage.directory.tree import os_error
 from mount.daemon.bootstrap import certificates
 from mount.daemon.bootstrap.certificates import Authority
+from mount.daemon.bootstrap.owner_watch import store_of
+from mount.daemon.bootstrap.protocol import REQUEST_S
 from mount.system.shared_state import BOARD_FILE
 
+RETRY_S = 1.0
+T = TypeVar("T")
 
-def admission_board(store: ObjectStore | None, run_dir: Path | None) -> Board | None:
-    """Returns the board for the proof. *run_dir*: of a job, which may name one."""
-    with contextlib.suppress(FileNotFoundError):
-        if run_dir is not None and (path := (run_dir / BOARD_FILE).read_text()):
-            return PrivateBoard(Path(path), lambda: None)
-    if store is None:
-        return None
+
+def admission_board(store: ObjectStore) -> Board:
+    """Returns the board for the proofs of mounts with `--cluster auto`."""
     scheme, _, path = store.describe().partition("://")
     return board_in_store(store, path if scheme == "file" else "", "join")
+
+
+def job_board(run_dir: Path, settings: dict[str, Any]) -> JobBoard | None:
+    """Returns the board for the proofs of a job's nodes; None for other mounts, and for a job on one node."""
+    try:
+        session, _, place = (
+            (run_dir / BOARD_FILE).read_text(errors="surrogateescape").partition(" ")
+        )
+    except FileNotFoundError:
+        return None
+    if place.startswith("s3://"):
+        return JobBoard(place, session, lambda: BucketBoard(store_of(settings), "jobs"))
+    return JobBoard(place, session, lambda: PrivateBoard(Path(place), lambda: None))
+
+
+class JobBoard:
+    """The notes of one *session* on a job's board at *place*. Calls *open_board* when it first needs the board.
+
+    A job waits for its store without a limit, but one attempt to join has REQUEST_S. So the notes stay between
+    attempts, and each is read or written only once: the next attempt continues where a slow one has ended.
+    """
+
+    is_private = False  # StoreProof need not list it, because `read` does that
+
+    def __init__(self, place: str, session: str, open_board: Callable[[], Board]) -> None:
+        self.place = place
+        self._session = session
+        self._board = functools.cache(open_board)
+        self._texts: dict[str, str] = {}  # by name; two for each node that a writer has announced
+
+    def names(self) -> set[str]:
+        return set(self._texts)
+
+    def read(self, name: str) -> str:
+        note = self._note(name)
+        if name not in self._texts:
+            if self._board().is_private and note not in self._ask(lambda board: board.names()):
+                raise ObjectMissing(note)
+            self._texts[name] = self._ask(lambda board: board.read(note))
+        return self._texts[name]
+
+    def write(self, name: str, text: str = "") -> None:
+        if self._texts.get(name) != text:
+            self._ask(lambda board: board.write(self._note(name), text))
+            self._texts[name] = text
+
+    def remove(self, name: str) -> None:
+        pass  # see `clear`
+
+    def close(self) -> None:
+        pass  # the job's last node does that
+
+    def clear(self) -> None:
+        """Removes the notes that this process knows. The job removes any others with the rest of its notes."""
+        with contextlib.suppress(*ERRORS):
+            for name in self.names():
+                self._board().remove(self._note(name))
+
+    def _note(self, name: str) -> str:
+        return name.replace(".", f".{self._session}.", 1)
+
+    def _ask(self, call: Callable[[Board], T]) -> T:
+        """Repeats a call for longer than an attempt. So the node that joins sees an outage as silence, and waits."""
+        deadline_s = time.monotonic() + REQUEST_S
+        while True:
+            try:
+                return call(self._board())
+            except (StoreError, OSError) as error:
+                cause = os_error(error, self.place) if isinstance(error, OSError) else error
+                if lacks_space(cause):
+                    cause = StoreRefused(str(cause))
+                if (
+                    isinstance(cause, (StoreRefused, ObjectMissing))
+                    or time.monotonic() > deadline_s
+                ):
+                    raise cause from None
+            time.sleep(RETRY_S)
 
 
 class StoreProof:

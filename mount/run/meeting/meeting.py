@@ -2,7 +2,8 @@
 
     hello.KEY.RANK.NONCE.NODE   a node of the step KEY is waiting. RANK ends in "x4" if it has 4 ranks of mpirun
     welcome.KEY                 the hellos of all nodes, from the first node. Its nonce names the SESSION
-    invitation.SESSION          address and token for `ckptfs mount --join`
+    invitation.SESSION          the address for `ckptfs mount --join`, for latecomers
+    request.*, answer.*         the admission of a node (mount.daemon.bootstrap.store_proof)
     TOPIC.SESSION.WORDS         a step of the start (mount.run.mounting.team_start)
     STAGE.SESSION.NODE          a node has reached a stage
     running.SESSION.KEY.HOST    the step takes latecomers. HOST: a hash of the place where its ranks meet, if known
@@ -110,7 +111,7 @@ class Meeting:
         self._invitation = f"invitation.{self._session}"
         self._names: set[str] = set()
         self._unsent: dict[str, str] = {}  # texts by name
-        self.is_private = board.is_private
+        self.place = board.place
         self._failing_since_s = math.inf
         self._error: Exception | None = None
         self.node = step.node
@@ -227,20 +228,16 @@ class Meeting:
         self.node, self.first = names[self.node], names[self.first]
         self.nodes, self._step_nodes = set(names.values()), set(names.values())
 
-    def invite(self, address: str, token: str) -> None:
-        """Raises CkptfsError, OSError."""
-        self._board.write(self._invitation, f"{address} {token}")
+    def invite(self, address: str) -> None:
+        """Tells latecomers which node admits them. Raises one of ERRORS."""
+        self._board.write(self._invitation, address)
 
-    def invitation(self) -> tuple[str, str] | None:
-        """Returns address and token, once the first node has mounted. Raises one of ERRORS."""
+    def invitation(self) -> str | None:
+        """Returns the text of the last `invite`. Raises one of ERRORS."""
         if self._invitation in self._names:
             with contextlib.suppress(FileNotFoundError, ObjectMissing):
-                address, _, token = self._board.read(self._invitation).partition(" ")
-                return address, token
+                return self._board.read(self._invitation)
         return None
-
-    def end_invitation(self) -> None:
-        _remove(self._board, [self._invitation])
 
     def ask_to_join(self, running: str) -> bool:
         """Asks the session of another step to admit all nodes of this one. Returns whether it has done so."""
@@ -269,12 +266,12 @@ class Meeting:
         self._board.write(f"{Stage.ADMITTED.value}.{self._session}.{node}")
 
     def tidy(self) -> None:
-        """Removes the token, and the notes of killed jobs. Call it when all nodes have mounted."""
+        """Removes the notes of killed jobs. Call it when all nodes have mounted."""
         others = [name for name in self._names if "." in name and not self._is_own(name)]
         if self.step.shares_store and isinstance(board := self._board, PrivateBoard):
             past = _past_their_turn(self._names)
             others = [name for name in others if name in past or board.age_s(name) > WAITING_S]
-        _remove(self._board, [self._invitation, *others])
+        _remove(self._board, others)
 
     def _is_own(self, name: str) -> bool:
         return name.split(".")[1:2] == [self._session]

@@ -12,6 +12,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from mount.config import active
 from mount.config.loader import LoadedSettings
 from mount.config.patience import patience_of
 from mount.config.settings import JOIN_ADVICE, ConfigError, Settings
-from mount.console.output import say, say_warnings
+from mount.console.output import say
 from mount.lifecycle import MountBusy, check_device, prepare_mountpoint
 from mount.protocol.calls import ask_worker
 from mount.protocol.requests import NodesRequest
@@ -30,15 +31,16 @@ from mount.run.claiming.claim import JobClaim, place_of, release
 from mount.run.leftovers.leftovers import retire
 from mount.run.node import unmounting
 from mount.run.node.job_mark import JobMark
-from mount.run.node.places import state_directory, token_file
+from mount.run.node.places import state_directory
 from mount.run.node.processes import JobError, pause_start, run_ckptfs
 from mount.run.node.start_waits import NOTICE_S, WaitNotice
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
-from mount.system.shared_state import OWNERS_FILE
+from mount.system.shared_state import BOARD_FILE, OWNERS_FILE
 from mount.system.small_files import replace_text
 
 RETRY_S = 5.0
+TOKEN_FILE = "token"  # in the run directory, while this node joins a job of 0.8.0
 Look = Callable[[], None]
 
 
@@ -75,6 +77,7 @@ class JobMount:
         self.takes_over = "--take-over" in options
         self.is_warm = False
         self._is_cluster = False
+        self._board = ""  # the text of BOARD_FILE
         self._options = [*options, "--name", run.name, "--json"]
         if "metrics" not in loaded.origins:
             self._options += ["--metrics", ""]  # jobs share nodes
@@ -124,23 +127,36 @@ class JobMount:
         self._mount(options)
         self.record_claim("", {"": place_of(self.run)})
 
-    def found(self, node: str, owner_id: str = "") -> tuple[str, str]:
-        """Creates a cluster, and returns its address and token. *owner_id*: for an empty arena. Raises JobError."""
-        with token_file(self.run) as path:
-            result = self._mount_node(node, path, ["--new-cluster"], owner_id)
-            return str(result["join"]), path.read_text()
+    def use_board(self, session: str, place: str) -> None:
+        """Names the board through which the nodes of this start admit each other. Call it before the mount."""
+        self._board = f"{session} {place}"
 
-    def join(self, node: str, address: str, token: str, look: Look) -> None:
-        """Raises JobError. *look*: is called during a long wait, and raises if the cluster will never answer."""
-        with token_file(self.run) as path:
-            path.write_text(token)
-            self._mount_node(node, path, ["--join", address], look=look)
+    def found(self, node: str, owner_id: str = "") -> str:
+        """Creates a cluster, and returns its address. *owner_id*: for an empty arena. Raises JobError."""
+        return str(self._mount_node(node, ["--new-cluster"], owner_id)["join"])
 
-    def join_late(self, node: str, address: str, token: str, look: Look) -> None:
+    def join(self, node: str, invitation: str, look: Look) -> None:
+        """Joins at the address in an invitation. Raises JobError.
+
+        *look*: is called during a long wait, and raises if the cluster will never answer.
+        """
+        address, _, token = invitation.partition(" ")
+        how, path = ["--join", address], self.run.path / TOKEN_FILE
+        if token:  # a job of 0.8.0 admits nodes in no other way
+            self._make_run_directory()
+            with open(path, "w", opener=partial(os.open, mode=0o600)) as file:
+                file.write(token)
+            how += "--token-file", str(path)
+        try:
+            self._mount_node(node, how, look=look)
+        finally:
+            path.unlink(missing_ok=True)
+
+    def join_late(self, node: str, invitation: str, look: Look) -> None:
         """Joins a running job with an empty arena. Raises CkptfsError."""
         unmounting.unmount(self.run)
         self.start_empty()
-        self.join(node, address, token, look)
+        self.join(node, invitation, look)
         self.record_claim("", {node: place_of(self.run)})
 
     def record_claim(self, owner_id: str, places: dict[str, str]) -> None:
@@ -155,10 +171,10 @@ class JobMount:
         self.claim.record(owner_id, places, addresses)
 
     def _mount_node(
-        self, node: str, token: Path, how: list[str], owner_id: str = "", look: Look | None = None
+        self, node: str, how: list[str], owner_id: str = "", look: Look | None = None
     ) -> dict[str, Any]:
         self._is_cluster = True
-        options = [*how, "--token-file", str(token), *(["--node", node] if node else [])]
+        options = [*how, *(["--node", node] if node else [])]
         # it shares its machine with the nodes of other jobs
         options += ["--port", str(self.settings.port or 0)]
         return self._mount(
@@ -192,11 +208,18 @@ class JobMount:
         self._busy_fd = os.open(self.path, os.O_PATH)
         return result
 
+    def _make_run_directory(self) -> None:
+        self.run.make()
+        self.mark.write(self.run)
+        if self._board:
+            (self.run.path / BOARD_FILE).write_text(self._board, errors="surrogateescape")
+        else:
+            (self.run.path / BOARD_FILE).unlink(missing_ok=True)  # of an earlier start
+
     def _try(
         self, options: Sequence[str], owner_id: str = "", look: Look | None = None
     ) -> tuple[int, dict[str, Any]]:
-        self.run.make()
-        self.mark.write(self.run)
+        self._make_run_directory()
         if owner_id:
             replace_text(self.run.path / OWNERS_FILE, owner_id)
         notice, whom = WaitNotice(NOTICE_S), f"the mount of {self.settings.durable or self.path}"
@@ -231,13 +254,6 @@ class JobMount:
             raise MountFailed(result.get("error", "cannot mount"), max(1, status))
         if in_cluster:
             own_address.choose(own_address.chosen_host(self.settings), self.settings.port or 0, [])
-
-    def revoke_token(self) -> None:
-        """Lets no further node join. Raises JobError after a signal."""
-        if run_ckptfs(["token", str(self.path), "--revoke"], self._env)[0]:
-            say_warnings(
-                [f"the job's token is still valid; run: ckptfs token {self.run.name} --revoke"]
-            )
 
     @property
     def is_mounted(self) -> bool:

@@ -126,8 +126,8 @@ class NodeStart:
 
     # warm
 
-    def found_warm(self, plan: StartPlan, offers: list[RamOffer]) -> tuple[str, str]:
-        """Creates a cluster around the earlier database. Returns its address and token. Raises NotWarm."""
+    def found_warm(self, plan: StartPlan, offers: list[RamOffer]) -> str:
+        """Creates a cluster around the earlier database. Returns its address. Raises NotWarm."""
         from mount.run.restart import revival  # slow to import
 
         mount, claim = self._mount, self._mount.claim
@@ -146,14 +146,14 @@ class NodeStart:
         with _or_cold(f"the mount of node {plan.founder}"):
             return mount.found(plan.founder)
 
-    def join_warm(self, node: str, plan: StartPlan, address: str, token: str, look: Look) -> None:
+    def join_warm(self, node: str, plan: StartPlan, invitation: str, look: Look) -> None:
         """Raises NotWarm, NodeFailed."""
         mount = self._mount
         if node not in plan.survivors:
             mount.start_empty()
         mount.is_warm = True
         with _or_cold(f"the mount of node {node}"):
-            mount.join(node, address, token, look)
+            mount.join(node, invitation, look)
 
     def drop_earlier_database(self) -> None:
         """Call it when the warm start has succeeded."""
@@ -210,10 +210,8 @@ class NodeStart:
             self._succeed(self._cold_id)
         self._mount.start_empty(reason)
 
-    def found_cold(
-        self, plan: StartPlan, offers: list[RamOffer], *, has_name: bool = True
-    ) -> tuple[str, str]:
-        """Creates an empty cluster. Returns its address and token."""
+    def found_cold(self, plan: StartPlan, offers: list[RamOffer], *, has_name: bool = True) -> str:
+        """Creates an empty cluster. Returns its address."""
         self._record(self._cold_id, plan, offers)
         return self._mount.found(plan.founder if has_name else "", self._cold_id)
 

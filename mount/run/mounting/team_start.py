@@ -1,7 +1,7 @@
 """Makes the mounts of a job step one cluster: warm, with the RAM of the last start, or cold, from the store.
 
     offer.SESSION.WORDS        the RAM of a node (mount.run.restart.offers)
-    invitation.SESSION.KIND    address and token for `ckptfs mount --join`; KIND is "warm" or "cold"
+    invitation.SESSION.KIND    the address for `ckptfs mount --join`; KIND is "warm" or "cold"
     back.SESSION.NODE          a node has joined the warm cluster; with its address
     warm.SESSION.NODE          from the founder: the keeper has judged the last save
     cold.SESSION.NODE          a node has given the warm start up
@@ -92,11 +92,11 @@ class TeamStart:
         if not mount.is_mounted:
             if is_founder:
                 start.prepare_cold(offers, why_cold)
-                meeting.post("invitation", "cold", " ".join(start.found_cold(plan, offers)))
+                meeting.post("invitation", "cold", start.found_cold(plan, offers))
             else:
                 invitation = self._await_invitation(plan, "cold")
                 mount.start_empty()
-                mount.join(meeting.node, *invitation, partial(self._look_at_others, is_warm=False))
+                mount.join(meeting.node, invitation, partial(self._look_at_others, is_warm=False))
         if is_founder:  # it is the last, so no command runs without the record of the nodes
             self._await(lambda: meeting.nodes - {meeting.node} - meeting.at(Stage.MOUNTED))
             start.announce(plan, offers)
@@ -107,8 +107,6 @@ class TeamStart:
         self._await(lambda: meeting.nodes - meeting.at(Stage.MOUNTED))
         if is_founder:
             meeting.tidy()
-            if not meeting.is_private:
-                mount.revoke_token()  # a versioned bucket keeps deleted objects
 
     def _offers(self) -> list[RamOffer]:
         return list(map(RamOffer.parse, self._meeting.posted("offer")))
@@ -118,7 +116,7 @@ class TeamStart:
         meeting, node = self._meeting, self._meeting.node
         try:
             if node == plan.founder:
-                meeting.post("invitation", "warm", " ".join(start.found_warm(plan, offers)))
+                meeting.post("invitation", "warm", start.found_warm(plan, offers))
                 others = meeting.nodes - {node}
                 self._await(lambda: others & plan.survivors - meeting.posted("back"), is_warm=True)
                 start.recover(self._look_at_others)  # the mounts of new nodes wait for that
@@ -126,7 +124,7 @@ class TeamStart:
                 meeting.post("warm", node)
             else:
                 invitation = self._await_invitation(plan, "warm")
-                start.join_warm(node, plan, *invitation, self._look_at_others)
+                start.join_warm(node, plan, invitation, self._look_at_others)
                 meeting.post("back", node, self._own_address())
                 self._await(lambda: {plan.founder} - meeting.posted("warm"), is_warm=True)
             start.drop_earlier_database()
@@ -143,7 +141,7 @@ class TeamStart:
                 halt(self._mount.run)  # a hand-over would wait for the dead or paused node
             raise
 
-    def _await_invitation(self, plan: StartPlan, kind: str) -> tuple[str, str]:
+    def _await_invitation(self, plan: StartPlan, kind: str) -> str:
         text = ""
 
         def missing() -> set[str]:
@@ -152,9 +150,8 @@ class TeamStart:
             return set() if text else {plan.founder}
 
         self._await(missing, is_warm=kind == "warm")
-        address, _, token = text.partition(" ")
-        self._founder = {plan.founder: address}
-        return address, token
+        self._founder = {plan.founder: text.partition(" ")[0]}  # 0.8.0 adds a token
+        return text
 
     def _own_address(self) -> str:
         from mount.daemon.bootstrap.state_dir import StateDir  # slow to import

@@ -105,17 +105,6 @@ def has_etcd_data(run: RunDir) -> bool:
 
 
 @contextlib.contextmanager
-def token_file(run: RunDir) -> Iterator[Path]:
-    """Yields a path in a private directory, for this node's copy of the token."""
-    path = _beside(run, "token")
-    path.unlink(missing_ok=True)
-    try:
-        yield path
-    finally:
-        path.unlink(missing_ok=True)
-
-
-@contextlib.contextmanager
 def reserved(run: RunDir, patience_s: float = 0) -> Iterator[int]:
     """Reserves the name of a mount. Yields a lock for the process that unmounts if this one is killed.
 

@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 
 from fs.errors import CkptfsError
+from mount.cli.status import agent_report
 from mount.run.meeting.meeting import Meeting, Stage
 from mount.run.mounting.job_mount import JobMount
-from mount.run.node.places import state_directory, token_file
 from mount.run.node.start_waits import FIRST_NOTICE_S, RETRY_S, WaitNotice, patiently
 from mount.run.team.peers import JobPeers
 from mount.system.run_dir import RunDir
 
 POLL_S = 4.0
-# It is handed out during the first half of this time, and revoked when the nodes have mounted.
-TOKEN_S = 3 * 3600.0
 ENDED = "the job has ended while this node was joining it; start it again"
 
 
@@ -38,7 +35,7 @@ def join_running(meeting: Meeting, mount: JobMount) -> None:
             raise CkptfsError(ENDED)
 
     if invitation := patiently(meeting.invitation):
-        mount.join_late(meeting.node, *invitation, require_job)
+        mount.join_late(meeting.node, invitation, require_job)
         meeting.mark(Stage.MOUNTED)
     if not invitation or meeting.at(Stage.DRAINING) or meeting.at(Stage.UPLOADED):
         raise CkptfsError(ENDED)
@@ -51,7 +48,6 @@ class LateAdmission:
         self._meeting = meeting
         self._run = run
         self._peers = peers
-        self._invited_s: float | None = None
 
     def watch(self, stop: threading.Event) -> None:
         while not stop.wait(POLL_S):
@@ -65,29 +61,14 @@ class LateAdmission:
         staying = members - self._peers.leaving if meeting.step.job_nodes else members
         if min(staying, default="") == meeting.node and len(members) < meeting.step.most_nodes:
             late = meeting.latecomers()
-            if late and members - meeting.at(Stage.ENDED):
-                self._invite()
+            if late and members - meeting.at(Stage.ENDED) and (address := self._voter_address()):
+                meeting.invite(address)
                 for node in late:
                     meeting.admit(node)
-        if self._invited_s is not None:
-            meeting.refresh()
-            joining = meeting.nodes - meeting.at(Stage.MOUNTED) - meeting.at(Stage.LEFT)
-            if not joining or time.monotonic() - self._invited_s > TOKEN_S:
-                self._revoke()
 
-    def _invite(self) -> None:
-        from mount.daemon.bootstrap import administration, state_dir  # slow to import
-
-        if self._invited_s is None or time.monotonic() - self._invited_s > TOKEN_S / 2:
-            state = state_dir.StateDir(state_directory(self._run))
-            with token_file(self._run) as path:
-                administration.replace_token(state, path, TOKEN_S)
-                self._meeting.invite(str(state.config().address), path.read_text())
-            self._invited_s = time.monotonic()
-
-    def _revoke(self) -> None:
-        from mount.daemon.bootstrap import administration, state_dir  # slow to import
-
-        administration.replace_token(state_dir.StateDir(state_directory(self._run)), None, 0)
-        self._meeting.end_invitation()
-        self._invited_s = None
+    def _voter_address(self) -> str:
+        """Returns the address of a live voter of etcd, if possible this node's. Other nodes cannot admit one."""
+        answering = self._peers.members - self._peers.paused
+        voters = (agent_report(self._run) or {}).get("members", [])
+        addresses = {one["node"]: str(one["address"]) for one in voters if one["node"] in answering}
+        return addresses.get(self._meeting.node) or min(addresses.values(), default="")

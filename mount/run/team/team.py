@@ -59,6 +59,7 @@ class Team:
     def start(self, greet: Callable[[], None]) -> None:
         """Returns when all nodes have mounted, and one has called *greet*. Raises CkptfsError, OSError."""
         meeting, mount = self.meeting, self._mount
+        mount.use_board(meeting.session, meeting.place)
         try:
             if meeting.is_late:
                 join_running(meeting, mount)

@@ -29,9 +29,7 @@ from mount.run.scheduler.allocation import own_variables, why_ranks_miss_mount
 from mount.run.scheduler.step import JobStep, find_step, find_tasks, lone_step
 from mount.system.run_dir import RunDir
 from tests.mount.run.test_cluster import with_etcd
-from tests.s3.bucket import PREFIX, Bucket
 from tests.support.nodes.memory_store import MemoryStore
-from tests.support.services.rgw import REGION
 from tests.support.waiting import DEADLINE_S, wait_until
 
 LAUNCHERS = [
@@ -132,7 +130,7 @@ def gather_all(nodes, boards_of):
 
 def test_jobs_in_one_store_do_not_mix_their_notes(tmp_path):
     killed = gather_all(8, lambda _: [board_of(tmp_path)])
-    killed[0].invite("old", "token")
+    killed[0].invite("old")
     killed[3].mark(Stage.FAILED)
     nodes = gather_all(8, lambda _: [board_of(tmp_path)])
     for node in nodes:
@@ -289,33 +287,6 @@ def test_cluster_follows_the_store_that_it_covers(site):
         "one\ntwo\nthree\n",
     )
     assert not list(site.store.glob(".*.conflict-*"))
-
-
-@with_etcd
-@pytest.mark.long
-def test_nodes_meet_in_s3_and_revoke_their_token(site, rgw):
-    bucket = Bucket(rgw)
-    bucket.client.put_bucket_versioning(
-        Bucket=bucket.name, VersioningConfiguration={"Status": "Enabled"}
-    )
-    store = f"--durable s3://{bucket.name}/{PREFIX} --s3-endpoint {rgw.endpoint_url} --s3-region {REGION}"
-    flags = *store.split(), *LOOPBACK, "--nodes", "2", "--node-rank", "{}"
-    scripts = {node: f"{script}; echo ready; await end" for node, script in EXCHANGE.items()}
-    a, b = site.start_ranks(scripts, *flags, **rgw.credentials_env())
-    a.until_printed("ready")
-    versions = bucket.client.list_object_versions(Bucket=bucket.name)["Versions"]
-    (old,) = (version for version in versions if "invitation" in version["Key"])
-    note = bucket.client.get_object(Bucket=bucket.name, Key=old["Key"], VersionId=old["VersionId"])
-    address, token = note["Body"].read().decode().split()
-    (site.base / "token").write_text(token)
-    site.start("true", "--help", node="c").succeeds()
-    join = f"--join {address} --token-file {site.base}/token --state-dir {site.base}/state --port 0"
-    late = site.nodes["c"]
-    assert "revoked" in late.cli("mount", late.path, *join.split(), *LOOPBACK, check=False).stderr
-    site.flag("end")
-    assert (a.succeeds(), b.succeeds()) == ("ready\n", "1\nready\n")
-    assert bucket.objects() == {"w.pt": b"1\n"}
-    assert json.loads(bucket.get(OWNER_KEY))["released"]
 
 
 @pytest.mark.mount

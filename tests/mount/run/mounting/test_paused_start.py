@@ -91,7 +91,7 @@ def test_board_that_refuses_ends_the_start(tmp_path, clock, number):
     board = board_of(tmp_path)
     met = meeting.gather(step_of(0, 1), [board])
     board.write = clock.failing(board.write, os_error(number))
-    met.post("invitation", "cold", "token")
+    met.post("invitation", "cold", "address")
     with pytest.raises(CkptfsError, match=os.strerror(number)):
         meeting.gather(step_of(0, 2), [board])
     with pytest.raises(CkptfsError, match=os.strerror(number)):
@@ -114,10 +114,10 @@ def test_invitation_outlasts_an_outage(tmp_path, clock):
     board, notice = board_of(tmp_path), WaitNotice(0)
     met = meeting.gather(step_of(0, 1), [board])
     board.write = clock.failing(board.write, StoreError("timed out"))
-    met.post("invitation", "warm", "token")
+    met.post("invitation", "warm", "address")
     while not met.posted("invitation"):
         met.pause(notice, "a node", 2)
-    assert met.read("invitation", "warm") == "token"
+    assert met.read("invitation", "warm") == "address"
 
 
 @pytest.mark.parametrize(
