@@ -9,10 +9,11 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import PREFIX
-from mount.run.restart.earlier_cluster import _ClusterRam, _EtcdTree
+from mount.run.restart.earlier_cluster import _ClusterRam
 from mount.run.restart.store_changes import compare_ram
 from replicator.cluster.names.records import Record
 from replicator.cluster.schema import StoredObjectRecord
+from replicator.writeback.cluster.etcd_tree import EtcdTree
 
 OLD = {"old/": 1, "old/w.pt": 2, "a.pt": 3, "last.pt": 4, "latest": 5}
 NEW = {"new/": 6, "new/w.pt": 7, "b.pt": 3, "last.pt": 8, "latest": 9}
@@ -40,7 +41,7 @@ def upload(store, key, ino):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_unrecorded_requests_are_no_outside_changes(tmp_path, seed):
-    chance, store, tree = random.Random(seed), DirectoryStore(str(tmp_path)), _EtcdTree()
+    chance, store, tree = random.Random(seed), DirectoryStore(str(tmp_path)), EtcdTree()
     tree.objects = {key: upload(store, key, ino) for key, ino in OLD.items()}
     tree.files = {key: file_of(key, ino) for key, ino in NEW.items()}
     tree.names = {ino: [] for ino in NEW.values()}
