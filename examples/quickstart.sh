@@ -45,15 +45,15 @@ mkdir -p "$mountpoint" "$base"/{b,c,store}
 
 # --- Three nodes -------------------------------------------------------------------------------------------------
 
-# On machines of their own, nodes need only --new-cluster or --join, and --token-file.
+# On machines of their own, nodes need only --durable and --cluster auto.
 mount_node() {
-    "$ckptfs" mount "${@:2}" --token-file "$base/token" --size "$size" --name "quickstart-$$-$1" \
+    "$ckptfs" mount "$2" --durable "file://$base/store" --cluster auto --size "$size" --name "quickstart-$$-$1" \
         --node "$1" --domain "rack=r-$1" --state-dir "$base/state-$1" --listen 127.0.0.1 --port 0
 }
 say "node a creates the cluster, and b and c join it"
-mount_node a "$mountpoint" --new-cluster --durable "file://$base/store"
-mount_node b "$base/b" --join "$(address_of "$mountpoint")"
-mount_node c "$base/c" --join "$(address_of "$mountpoint")"
+mount_node a "$mountpoint"
+mount_node b "$base/b"
+mount_node c "$base/c"
 
 # --- Lose the job, then the node ---------------------------------------------------------------------------------
 
@@ -119,7 +119,7 @@ discard_node a || die "cannot free the memory of node a"
 # --- Resume ------------------------------------------------------------------------------------------------------
 
 say "the new node d takes its place, and the cluster recovers"
-mount_node d "$mountpoint" --join "$(address_of "$base/b")"
+mount_node d "$mountpoint"
 wait_for_death a "$base/b"
 "$ckptfs" latest "$run" # only to show it: the job would wait for the recovery by itself
 "$ckptfs" status "$mountpoint" || true

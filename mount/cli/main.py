@@ -93,8 +93,8 @@ def cli() -> None:
     bucket, or a shared directory. There are two ways to use it.
 
     \b
-    Mount /ckpt on every node. The first one prints how the others join:
-      ckptfs mount /ckpt --new-cluster --durable s3://my-bucket/team
+    Mount /ckpt, with the same command on every node:
+      ckptfs mount /ckpt --durable s3://my-bucket/team --cluster auto
 
     \b
     Or, without root, cover the output directory of one job:

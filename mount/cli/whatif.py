@@ -139,7 +139,9 @@ def _print_lost(
         if is_job and _live_members(members, lose):
             remedy = "no recovery runs until `ckptfs run` starts again"
         elif not is_job and ALL_NODES not in lose:
-            remedy = "no recovery runs until they return, or until `ckptfs recover-quorum`"
+            remedy = (
+                "no recovery runs until they return, the cluster heals, or `ckptfs recover-quorum`"
+            )
         say_wrapped(f"{without}: etcd (on {names}) would lose its quorum; {remedy}", "yellow")
     if not lost.files:
         say(f"{without}: no file would be lost")

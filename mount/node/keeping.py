@@ -19,9 +19,11 @@ from fs.checkpoints.aside import is_aside
 from fs.checkpoints.kinds import LOG, OF_SAVE, kind_of
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
+from fs.errors import FsError
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.paths import directory_of
-from fs.safety_times import DEAD_AFTER_S
+from fs.safety_times import CLAIM_S, DEAD_AFTER_S, LEASE_S, RENEWALS_PER_LEASE
+from fs.threads import in_slices
 from mount.node.cluster.resting import RestingSeries
 from mount.node.coordinator import POLL_S, Coordinator, poll_s
 from mount.node.core import Core
@@ -30,6 +32,7 @@ from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import AcceptRequest, AnswerT, LookRequest, RecoveredRequest, Request
 from replicator.cluster.etcd import REQUEST_S, EtcdError
+from replicator.saves.evidence.listing import is_pointer
 from replicator.saves.keeper import Keeper
 
 if TYPE_CHECKING:
@@ -45,6 +48,7 @@ MARK_S = 0.5  # the mark of a closed file disappears within this time
 LOOK_S = DEAD_AFTER_S + 5.0  # for the verdict on a silent node, and the recovery
 # An election of etcd, beyond the time for which a request is repeated. One that was sent just before its end times out.
 ELECTION_S = 3.0 + REQUEST_S
+HEALING_S = CLAIM_S + 2 * LEASE_S  # a cluster that can heal has done so by then
 LOOK_PAUSE_S = 30.0  # after a look without an answer, none waits during this pause
 
 
@@ -69,6 +73,7 @@ class Keeping:
         # the lease of an elected node that has not answered a look, and the end of the pause
         self._pause = 0, -math.inf
         self._had_etcd, self._outage_s = True, -math.inf  # as looks have seen it
+        self._missed_s = -math.inf  # when one has last missed it
 
     @property
     def notes(self) -> KeeperNotes:
@@ -212,6 +217,9 @@ class Keeping:
             return
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
+        since_s = trio.current_time()
+        if cluster.names.heals and not await self._has_etcd(cluster):
+            await self._await_healing(cluster, directory, waited_s)
 
         async def end_if_resting() -> None:
             if await resting.needs_no_keeper(directory):
@@ -220,9 +228,25 @@ class Keeping:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end_if_resting)
             await self._outlast_pauses(
-                partial(self._look_with_keeper, cluster, directory, waited_s)
+                partial(self._look_with_keeper, cluster, directory, waited_s, since_s)
             )
             nursery.cancel_scope.cancel()
+
+    async def _await_healing(self, cluster: ClusterMember, directory: str, waited_s: float) -> None:
+        """Delays a job that would resume here. Offline, each node has its own idea of the newest save."""
+        names, tree = cluster.names, self._core.tree
+        # the outage has begun between two renewals of the lease
+        outage_s = names.membership.outage_s - self._core.settings.lease_s / RENEWALS_PER_LEASE
+        outage_ns = tree.now_ns() - int(outage_s * 1e9)
+        until_s = max(self._outage_s + HEALING_S, trio.current_time() + LOOK_S - waited_s)
+        with trio.move_on_at(until_s), contextlib.suppress(FsError):
+            async for entry in in_slices(await tree.entries(directory)):
+                # other files can be those of a running job, in the directory of its current save
+                is_old = kind_of(entry.key) in OF_SAVE and entry.mtime_ns < outage_ns
+                if is_old or is_pointer(entry) or names.book.group_of(entry.key):
+                    while not await self._has_etcd(cluster):  # noqa: ASYNC110
+                        await trio.sleep(POLL_S)
+                    return
 
     async def _look_alone(self, directory: str) -> None:
         if (keeper := self._keeper) is None or is_aside(directory):
@@ -237,7 +261,7 @@ class Keeping:
             await trio.sleep(poll_s(began_s))
 
     async def _look_with_keeper(
-        self, cluster: ClusterMember, directory: str, waited_s: float
+        self, cluster: ClusterMember, directory: str, waited_s: float, since_s: float
     ) -> bool:
         """Returns whether the keeper has confirmed that no recovery is pending."""
         request = _look_into(directory)
@@ -255,7 +279,7 @@ class Keeping:
                     await trio.sleep(poll_s(began_s))
                 return False
             # etcd renews all leases after an election, so a lost node may have left only now
-            if not (is_certain or members - membership.members.keys() or self._outage_s >= began_s):
+            if not (is_certain or members - membership.members.keys() or self._missed_s >= since_s):
                 break
         if cluster.names.is_held_up():
             return False
@@ -268,7 +292,7 @@ class Keeping:
         """Returns whether etcd answers. Waits once in an outage: a lost node may have been its leader."""
         membership = cluster.names.membership
         while not membership.is_reachable or cluster.catalog.is_offline:
-            now_s = trio.current_time()
+            now_s = self._missed_s = trio.current_time()
             if self._had_etcd:
                 self._had_etcd, self._outage_s = False, now_s
             if (

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.mount.bootstrap.conftest import node  # noqa: F401
+from tests.mount.bootstrap.test_healing import Site, send
 from tests.support.waiting import DEADLINE
 from tests.upgrade.files import describe, expected, fill
 from tests.upgrade.installing import PREVIOUS, has_history, install
@@ -61,3 +63,37 @@ def test_state_directories_of_the_release_open_whole(node, tmp_path):  # noqa: F
     a.wait_for_members("abc")
     for each in nodes[:3]:
         check(each)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not has_history(), reason="needs the git history")
+def test_a_cluster_of_the_release_changes_to_auto_node_by_node(node, tmp_path):  # noqa: F811
+    a, b, c = nodes = [node(name) for name in "abc"]
+    site, token = Site(node, tmp_path / "store"), tmp_path / "token"
+    install(tmp_path / "release", PREVIOUS)
+    for each in nodes:
+        each.mount.prefix = "env", f"PYTHONPATH={tmp_path / 'release'}"
+    a.start("--new-cluster", "--token-file", token, "--durable", site.store)
+    for each in (b, c):
+        each.join(a, token)
+    c.wait_for_members("abc")
+    fill(a.path / "files")
+    a.mount.cli("wait", str(a.path), "--timeout", DEADLINE)
+    cluster_id = site.record().id
+    token.unlink()
+
+    for each in (b, a, c):
+        each.mount.cli("umount", str(each.path))
+        each.mount.prefix = ()
+        each.start("--cluster", "auto", "--durable", site.store)
+        each.wait_for_members("abc")
+        for reader in nodes:
+            assert describe(reader.path / "files") == expected(fill)
+
+    site.await_listed(3)
+    send([a, b], signal.SIGSTOP)
+    for each in (a, b):
+        each.kill()
+    for each in (*site.start("a"), c):
+        assert describe(each.path / "files") == expected(fill)
+    assert (site.record().id, site.record().cluster.generation.number) == (cluster_id, 2)

@@ -1,7 +1,7 @@
 """Keeps a running node with the cluster that owns its store: carries out the steps of decision.py.
 
 Invariants:
-- A node reads the record before it starts etcd, while it has no quorum, and as a member every RENEW_S. So the
+- A node reads the record before it starts etcd, while it has no quorum, and regularly as a member. So the
   requests of an idle cluster do not grow with its size.
 - The member of an outdated generation does not run.
 - The claim is renewed during a takeover, however long that takes.
@@ -66,6 +66,7 @@ class Healer:
         self._pausing_rounds = pausing_rounds
         self._record: Owner | None = None
         self._looked_s = -math.inf
+        self._has_failed = False
         self.has_looked = trio.Event()
         self.may_run_etcd = state.config().generation.is_ready
         self.problem = ""
@@ -97,7 +98,9 @@ class Healer:
             if self._is_due():
                 try:
                     await self._step()
+                    self._has_failed = False
                 except (CkptfsError, OSError) as error:
+                    self._has_failed = True
                     self.problem = "" if self._roster.has_quorum else f"cannot heal now: {error}"
                     self._looked_s = time.monotonic()
                 self.has_looked.set()
@@ -109,7 +112,10 @@ class Healer:
             return waited_s >= LOOK_S
         if not self._state.is_voter():
             return False  # if the members stop, it loses its quorum
-        return waited_s >= (RENEW_S if self._nodes() == self._listed() else LOOK_S / 2)
+        if (nodes := self._nodes()) != self._listed() or self._has_failed:
+            return waited_s >= (LOOK_S if self._has_failed else LOOK_S / 2)
+        is_first = next(node for node in nodes if node.is_member).id == self._me().id
+        return waited_s >= (RENEW_S if is_first else 2 * RENEW_S)
 
     def _me(self) -> ListedNode:
         address = self._state.config().address

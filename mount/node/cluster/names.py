@@ -53,6 +53,7 @@ class ClusterNames:
         etcd, identity = access.etcd, access.identity
         self.runs_etcd = runs_etcd(settings)
         self._is_job = resources.is_job
+        self.heals = self.runs_etcd and uploads is not None and not self._is_job
         self.background = BackgroundTasks()
         self.membership = Membership(
             etcd,
@@ -115,7 +116,7 @@ class ClusterNames:
                 uploads.publisher,
                 NamesAndRules(self.metadata, access.rules, self.is_in_pair),
                 settings.lease_s,
-                uploads.claim.ownership if self.runs_etcd and not self._is_job else None,
+                uploads.claim.ownership if self.heals else None,
             )
             cycles.commits.bind(self.leader)
         self.election = Election(self.membership, self.metadata, self.leader, self.is_in_pair)

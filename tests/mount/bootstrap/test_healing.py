@@ -1,0 +1,169 @@
+"""Real nodes lose their quorum or their store, and become one filesystem again without a person."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.owner import read_owner
+from tests.mount.bootstrap.test_members import wait_for_text
+from tests.support.waiting import DEADLINE, wait_until
+
+pytestmark = [pytest.mark.mount, pytest.mark.services]
+
+
+class Site:
+    def __init__(self, node, store) -> None:
+        self.node, self.store = node, store
+        store.mkdir()
+
+    def start(self, names, *flags):
+        nodes = [self.node(name) for name in names]
+        with ThreadPoolExecutor(len(nodes)) as pool:
+            list(
+                pool.map(
+                    lambda one: one.start("--cluster", "auto", "--durable", self.store, *flags),
+                    nodes,
+                )
+            )
+        return nodes
+
+    def record(self):
+        return read_owner(DirectoryStore(str(self.store)))
+
+    def await_listed(self, count):
+        wait_until(lambda: len(self.record().cluster.nodes) == count, f"{count} listed nodes", 0.2)
+
+    def await_stored(self, name, text):
+        path = self.store / name
+        wait_until(lambda: path.exists() and path.read_text() == text, f"the upload of {name}", 0.2)
+
+
+@pytest.fixture
+def site(node, tmp_path):
+    return Site(node, tmp_path / "store")
+
+
+def save(one, name, text):
+    (one.path / name).write_text(text)
+    one.mount.cli("wait", str(one.path / name), "--timeout", DEADLINE)
+
+
+def send(nodes, number):
+    for pid in [pid for one in nodes for pid in one.mount.pids()]:
+        os.kill(pid, number)
+
+
+@pytest.mark.parametrize(
+    ("names", "lost"),
+    [("ab", "a"), pytest.param("abc", "ab", marks=pytest.mark.long), ("abcd", "abc")],
+)
+def test_a_survivor_heals_the_cluster_and_uploads_its_ram(site, names, lost):
+    members = site.start(names[:3])
+    *_, survivor = nodes = members + site.start(names[3:]) if names[3:] else members
+    site.await_listed(len(names))
+    before = site.record()
+    save(nodes[0], "old", "never seen by the survivor")
+    send(nodes[: len(lost)], signal.SIGSTOP)
+    for one in nodes[: len(lost)]:
+        one.kill()
+    (survivor.path / "new").write_text("only in its RAM")
+
+    (fresh,) = site.start("a")
+    site.await_stored("new", "only in its RAM")
+    for one in (fresh, survivor):
+        wait_for_text(one, "old", "never seen by the survivor")
+        wait_for_text(one, "new", "only in its RAM")
+    after = site.record()
+    assert (after.id, after.cluster.generation.number) == (before.id, 2)
+
+
+def test_old_members_with_a_quorum_of_their_own_follow(site):
+    a, b, c = site.start("abc")
+    site.await_listed(3)
+    for name in ("replaced", "deleted"):
+        save(a, name, "old")
+    agents = {one.agent()["agent_pid"] for one in (a, b)}
+    send([a, b], signal.SIGSTOP)
+    c.mount.cli("recover-quorum", str(c.path))
+    save(c, "replaced.tmp", "new")
+    (c.path / "replaced.tmp").rename(c.path / "replaced")
+    (c.path / "deleted").unlink()
+    site.await_stored("replaced", "new")
+
+    # while their agents and the winner are stopped, they go on in the old generation
+    send([c], signal.SIGSTOP)
+    for pid in {*a.mount.pids(), *b.mount.pids()} - agents:
+        os.kill(pid, signal.SIGCONT)
+    (a.path / "late").write_text("in the old generation")
+    wait_for_text(b, "late", "in the old generation")
+    assert sorted(os.listdir(a.path)) == ["deleted", "late", "replaced"]
+    a.mount.cli("wait", str(a.path), "--timeout", "3s", check=False)
+    assert not (site.store / "late").exists()
+
+    send([a, b, c], signal.SIGCONT)
+    c.wait_for_members("abc")
+    site.await_stored("late", "in the old generation")
+    for one in (a, b, c):
+        wait_for_text(one, "replaced", "new")
+        wait_until(
+            lambda one=one: sorted(os.listdir(one.path)) == ["late", "replaced"],
+            "the same names",
+            0.2,
+        )
+    assert (site.store / "replaced").read_text() == "new"
+
+
+def test_a_node_that_has_lost_the_store_joins_the_new_cluster(site):
+    (a,) = site.start("a", "--config", write_rules(site))
+    save(a, "stored", "durable")
+    (a.path / "unsaved.tmp").write_text("only in RAM")
+    with open(a.path / "open", "wb", buffering=0) as file:
+        send([a], signal.SIGSTOP)
+        (b,) = site.start("b", "--take-over")
+        send([a], signal.SIGCONT)
+        wait_until(
+            lambda: len(b.mount.status()["cluster"]["members"]) == 2, "the return of node a", 0.5
+        )
+        with pytest.raises(OSError) as raised:
+            os.fsync(file.fileno())
+        assert raised.value.errno == errno.ENOTCONN
+        with pytest.raises(OSError):
+            file.close()
+    wait_for_text(a, "stored", "durable")
+    (warning,) = wait_until(
+        lambda: [w for w in a.mount.status().get("warnings", ()) if "lost the store" in w],
+        "the warning",
+    )
+    subprocess.run(re.search(r"to keep them: (.*?);", warning)[1], shell=True, check=True)
+    (rescued,) = b.path.glob("unsaved-*")
+    assert [(path.name, path.read_text()) for path in rescued.iterdir()] == [
+        ("unsaved.tmp", "only in RAM")
+    ]
+    a.mount.cli(*re.search(r"to erase them: ckptfs (.*)", warning)[1].split())
+    assert a.state.is_enrolled() and "lost the store" not in str(a.mount.status()["warnings"])
+
+
+def write_rules(site):
+    (config := site.store.parent / "rules.toml").write_text(
+        '[[rules]]\npath = "*.tmp"\npersist = "never"\n'
+    )
+    return config
+
+
+def test_a_deleted_record_returns_and_nothing_else_changes(site):
+    (a,) = site.start("a")
+    before, worker = site.record(), a.mount.worker_pid
+    (path := site.store / ".ckptfs-tier/owner").unlink()
+    wait_until(lambda: path.exists() and site.record().cluster, "the record", 0.5)
+    after = site.record()
+    assert (after.id, after.cluster.generation) == (before.id, before.cluster.generation)
+    assert a.mount.worker_pid == worker
+    save(a, "file", "text")

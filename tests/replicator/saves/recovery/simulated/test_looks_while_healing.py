@@ -1,0 +1,71 @@
+"""A job that starts on a node without etcd waits for the healing of its cluster. Nothing else does."""
+
+import pytest
+
+from mount.node.cluster import names
+from mount.node.keeping import ELECTION_S, HEALING_S, LOOK_S
+from tests.replicator.saves.recovery.simulated.test_first_looks import look
+from tests.support.virtual.cluster import LEASE_S, run
+
+DATA = bytes(range(256)) * 300
+
+
+async def cut_off(cluster, *paths):
+    """Returns the elected node, and one that has written some files and has then lost all its links."""
+    elected, _, node = [await cluster.add() for _ in range(3)]
+    for path in paths:
+        await node.write(path, b"step_1" if path.endswith("latest") else DATA)
+    await node.ask("wait")
+    node.cut()
+    await cluster.sleep(2 * LEASE_S)
+    return elected, node
+
+
+@pytest.fixture
+def own_etcd(monkeypatch):
+    monkeypatch.setattr(names, "runs_etcd", lambda settings: True)
+
+
+@pytest.mark.parametrize("name", ["latest", "last.ckpt", "step_1/model.pt"])
+def test_a_job_on_a_returning_node_finds_what_the_others_find(name, own_etcd):
+    async def story(cluster):
+        elected, node = await cut_off(cluster, f"run/{name}")
+        await elected.write(f"run/{name}", b"step_2")
+
+        async def reconnect():
+            await cluster.sleep(60)
+            node.heal()
+
+        cluster.nursery.start_soon(reconnect)
+        assert 60 < await look(cluster, node, "run/") < 60 + LOOK_S
+        assert await node.read(f"run/{name}") == await elected.read(f"run/{name}")
+
+    run(story, has_store=True)
+
+
+def test_the_wait_ends_if_the_cluster_does_not_heal(own_etcd):
+    async def story(cluster):
+        _, node = await cut_off(cluster, "run/step_1/model.pt")
+        assert await look(cluster, node, "run/") == pytest.approx(HEALING_S, abs=ELECTION_S)
+        assert await look(cluster, node, "run/") == pytest.approx(LOOK_S, abs=1)
+
+    run(story, has_store=True)
+
+
+def test_running_jobs_and_other_directories_do_not_wait(own_etcd):
+    async def story(cluster):
+        _, node = await cut_off(cluster, "run/step_1/model.pt", "notes/plan.txt")
+        await node.write("run/step_2/model.pt", DATA)
+        await node.write("run/brave-otter/model.pt", DATA)
+        for directory in ("", "notes/", "run/step_2/", "run/brave-otter/"):
+            assert await look(cluster, node, directory) < LOOK_S
+
+    run(story, has_store=True)
+
+
+def test_nothing_waits_for_an_etcd_of_the_site():
+    async def story(cluster):
+        _, node = await cut_off(cluster, "run/step_1/model.pt")
+        assert await look(cluster, node, "run/") < LOOK_S
+
+    run(story, has_store=True)
