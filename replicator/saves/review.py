@@ -314,6 +314,10 @@ class Reviewer:
             selected = [await store.select(each) for each in candidates]
             if stored.target and selected and await self._overtakes(store, selected[0], stored):
                 stored = TierRecord(stored.safe)
+            if stored.target is None:
+                stored = TierRecord(
+                    stored.safe, await self._carried_along(store, selected, stored.safe)
+                )
             stored = await prepared(stored, selected)(
                 can_copy=partial(self._can_upload, store),
                 is_due=lambda each: store.is_due(each, record.store.safe),
@@ -321,6 +325,17 @@ class Reviewer:
         if series.record.store is not record.store:  # a manifest was written meanwhile
             stored = series.record.store
         series.note_targets(ram, stored)
+
+    async def _carried_along(
+        self, store: StoreSide, candidates: list[WholeSave], safe: WholeSave | None
+    ) -> WholeSave | None:
+        """Returns a later save that the cut of the safe one has uploaded too. It is durable, so it must be kept."""
+        for save in candidates:
+            if safe is None or not save.label or save.saved_ns <= safe.saved_ns:
+                return None
+            if (save.pointers or not safe.pointers) and await store.is_uploaded(save):
+                return save
+        return None
 
     async def _overtakes(self, store: StoreSide, newest: WholeSave, tier: TierRecord) -> bool:
         """Returns whether a later save takes the place of the store's target."""

@@ -190,6 +190,8 @@ class StoreSide(Protocol):
 
     async def can_upload(self, checkpoint: WholeSave) -> bool: ...
 
+    async def is_uploaded(self, checkpoint: WholeSave) -> bool: ...
+
     async def is_replaceable(self, target: WholeSave) -> bool:
         """Returns whether no round has taken a target yet, so that the next cut would bring a newer save."""
 

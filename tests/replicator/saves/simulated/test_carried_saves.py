@@ -1,0 +1,57 @@
+"""A cut can upload a later save than the keeper's target. Once that is durable, no failure goes back beyond it."""
+
+import trio
+
+from replicator.saves.review import Reviewer
+from tests.support.virtual.cluster import run
+from tests.support.virtual.commands import status_of
+from tests.support.virtual.network import STORE
+
+SIZE = 70_000
+
+
+def test_no_loss_goes_back_beyond_a_durable_save(monkeypatch):
+    turn, review = trio.Lock(), Reviewer.review
+
+    async def review_in_turn(self, series):
+        async with turn:
+            await review(self, series)
+
+    async def story(cluster):
+        elected, writer = [await cluster.add() for _ in range(2)]
+
+        async def save(step):
+            for name in ("model.pt", "optimizer.pt"):
+                await writer.write(f"run/step_{step}/{name}", bytes([step]) * SIZE)
+            await writer.write("run/latest.tmp", b"step_%d" % step)
+            await writer.rename("run/latest.tmp", "run/latest")
+
+        async def stored():
+            return (await status_of(writer, "run")).in_store.numbers[0]
+
+        for step in (1, 2):
+            await save(step)
+            await cluster.sleep(20)
+        cluster.network.store_hangs_until_s = trio.current_time() + 6
+        await save(3)
+        await cluster.sleep(4)
+        async with turn:  # the keeper is late
+            await save(4)
+            await cluster.sleep(20)
+            durable = await stored()
+            cluster.network.store_hangs_until_s = trio.current_time() + 6  # and so is its manifest
+        await cluster.sleep(2)
+        writer.cut(STORE)
+        await save(5)
+        await cluster.sleep(20)
+        for step in range(1, 5):
+            await writer.remove(f"run/step_{step}")
+        await cluster.sleep(3)
+        writer.power_off()
+        await cluster.sleep(200)
+        assert durable == 4
+        assert await elected.read("run/latest") == b"step_4"
+        assert await elected.read("run/step_4/model.pt") == bytes([4]) * SIZE
+
+    monkeypatch.setattr(Reviewer, "review", review_in_turn)
+    run(story, has_store=True, replicas=0)
