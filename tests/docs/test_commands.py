@@ -199,7 +199,7 @@ class Reader:
         named = 'if [ "$1" = mount ]; then set -- "$@" --name "$(basename "$2")"; fi'
         # other tests run at the same time, and nothing may listen outside of this machine
         own = f'--port 0 --listen 127.0.0.1 --state-dir "{base}/state/$(basename "$2")"'
-        named += f'\ncase " $* " in *" --new-cluster "* | *" --join "*) set -- "$@" {own};; esac'
+        named += f'\ncase " $* " in *" --new-cluster "* | *" --join "* | *" --cluster auto "*) set -- "$@" {own};; esac'
         shell_commands.write_ckptfs(shim / "ckptfs", named)
         shell_commands.write_python(shim / "python")
         self.env = (

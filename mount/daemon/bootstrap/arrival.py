@@ -23,7 +23,7 @@ from fs.storage.base import OWNER_KEY, ObjectStore, StoreError, StoreRefused
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owned
 from fs.storage.ownership import Ownership
 from fs.threads import run_in_thread
-from mount.daemon.bootstrap.decision import Situation, Step, decide, next_record
+from mount.daemon.bootstrap.decision import NextStep, Situation, decide, next_record
 from mount.daemon.bootstrap.owner_watch import OwnerWatch
 from mount.daemon.bootstrap.protocol import NoGrant
 from mount.daemon.bootstrap.state_dir import StateDir
@@ -49,7 +49,7 @@ class Ways(NamedTuple):
     takes_over: bool
 
 
-class Arrival:
+class NodeArrival:
     """The start of the node with this *state*. *on_waiting*: is called with the reason for a wait."""
 
     def __init__(
@@ -101,7 +101,7 @@ class Arrival:
     async def _step(self, now: Situation) -> str:
         """Takes one step. Returns why the node waits; "" if it has arrived."""
         step, ways = decide(now), self._ways
-        if step not in (Step.FOUND, Step.JOIN, Step.WAIT, Step.CLAIM):
+        if step not in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT, NextStep.CLAIM):
             return ""  # the agent does the rest
         owner_id = "" if now.record is None else now.record.id
         self._first_owner_id = self._first_owner_id or owner_id
@@ -111,10 +111,10 @@ class Arrival:
             and owner_id == self._first_owner_id
             and not (ways.is_auto and now.answers)
         ):
-            step = Step.CLAIM if now.cluster_id else Step.FOUND
-        if step is Step.CLAIM:  # without its ID, the worker does that
+            step = NextStep.CLAIM if now.cluster_id else NextStep.FOUND
+        if step is NextStep.CLAIM:  # without its ID, the worker does that
             return await self._claim(now) if self._state.config().cluster_id else ""
-        if step is Step.FOUND and ways.found is not None:
+        if step is NextStep.FOUND and ways.found is not None:
             self._state.forget()
             ways.found()
             before = now.address.generation.number if now.address else 0
@@ -126,7 +126,7 @@ class Arrival:
             return await self._claim(now)
         address = now.address
         may_join = ways.is_auto or (address is not None and ways.has_token_of(address.authority))
-        if step is Step.JOIN and address is not None and may_join:
+        if step is NextStep.JOIN and address is not None and may_join:
             self._state.forget()
             self._is_founder = False
             try:
@@ -142,7 +142,7 @@ class Arrival:
         state, address = self._state, self._state.config().address
         me = ListedNode(state.node_id(), *address)
         own = self._watch.own_record((me,) if self._is_founder or state.is_voter() else ())
-        record, ownership = next_record(now, Step.CLAIM, own, me), Ownership(self._store, own)
+        record, ownership = next_record(now, NextStep.CLAIM, own, me), Ownership(self._store, own)
         assert record is not None
         await run_in_thread(ownership.require_no_nesting, abandon_on_cancel=True)
         if not await self._watch.write(record, is_decisive=True):
@@ -151,17 +151,17 @@ class Arrival:
         await run_in_thread(ownership.require_no_nesting, abandon_on_cancel=True)
         return ""
 
-    def _why_waiting(self, now: Situation, step: Step, *, may_join: bool) -> str:
+    def _why_waiting(self, now: Situation, step: NextStep, *, may_join: bool) -> str:
         """Returns the reason for a wait. Raises CkptfsError if no wait would help."""
         record, store, url = now.record, self._store.describe(), self._store.url(OWNER_KEY)
-        if step is Step.FOUND:
+        if step is NextStep.FOUND:
             raise CkptfsError(
                 f"{store}: this node's cluster has ended; mount the first node with --new-cluster, and give this one "
                 "its token"
             )
         if record is None:
             return f"waiting for the owner of {store}, if it has one: {url} is no record of ckptfs"
-        is_expired = record.age_s() >= EXPIRED_S and step is Step.WAIT
+        is_expired = record.age_s() >= EXPIRED_S and step is NextStep.WAIT
         # A single mount cannot be joined. If it is dead, its record does not change.
         is_live_mount = record.process is not None and self._watch.has_seen_renewal
         if is_live_mount or not (may_join or is_expired):

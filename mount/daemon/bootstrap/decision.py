@@ -1,6 +1,6 @@
 """Decides from the store's owner record whether a node founds, joins, waits, takes over or follows. Pure.
 
-enrolment.py asks before a mount, and healing.py while it runs. Both write the record only on the condition that it is
+arrival.py asks before a mount, and healing.py while it runs. Both write the record only on the condition that it is
 still the one about which they have asked, so the store breaks every tie.
 
 Invariants:
@@ -24,11 +24,9 @@ from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
 GONE_S = 2 * LEASE_S + 2 * LOOK_S
 
 
-class Step(enum.Enum):
+class NextStep(enum.Enum):
     FOUND = enum.auto()  # the store is free: forget an earlier cluster, and create one
-    JOIN = (
-        enum.auto()
-    )  # another cluster has the store: forget an earlier one, and ask to be admitted
+    JOIN = enum.auto()  # another cluster has the store: forget an earlier one, and ask to join
     WAIT = enum.auto()  # another owner has the store, and cannot be joined now
     CLAIM = enum.auto()  # the store is free for this node's cluster: write its record again
     STAY = enum.auto()  # this node belongs to the record's generation: keep the claim
@@ -67,22 +65,22 @@ class Situation(NamedTuple):
         return None if self.record is None else self.record.cluster
 
 
-def decide(now: Situation) -> Step:
+def decide(now: Situation) -> NextStep:
     """Returns the next step of a node."""
     record = now.record
     if record is None or record.id != now.cluster_id:
         return _decide_as_stranger(now)
     if (address := record.cluster) is None:
         # An elected node of 0.8.0 has written the record. It knows no generations, so nothing would stop it.
-        return Step.STAY
+        return NextStep.STAY
     generation = address.generation
 
     if generation.by == now.node_id and not (generation.is_ready and now.generation.is_ready):
         # This node has won the generation, and has not finished it: it was restarted, or a reply was lost.
         if now.lag_s is not None:
-            return Step.TAKE_OVER
+            return NextStep.TAKE_OVER
         # Its copy has turned out to be older than the store. Another one may be better.
-        return Step.STAND_BY if _copies(now) else Step.DISSOLVE
+        return NextStep.STAND_BY if _copies(now) else NextStep.DISSOLVE
 
     is_behind = generation != now.generation and not now.generation.outdates(generation)
     if (
@@ -90,8 +88,8 @@ def decide(now: Situation) -> Step:
         and generation.is_ready
         and any(generation == one.generation for one in now.answers)
     ):
-        return Step.FOLLOW  # also for two old members that have a quorum of their own
-    waiting = Step.STAND_BY if is_behind else Step.STAY
+        return NextStep.FOLLOW  # also for two old members that have a quorum of their own
+    waiting = NextStep.STAND_BY if is_behind else NextStep.STAY
     if now.has_quorum and not is_behind:
         return waiting
     if any(not node.id for node in address.nodes):
@@ -107,33 +105,33 @@ def decide(now: Situation) -> Step:
         overdue_s = max(silent_s, gone_s - GONE_S)
         # A better copy goes first, but not for ever: its node may be cut off from the store.
         is_second = any(lag_s < now.lag_s - LOOK_S for lag_s in _copies(now))
-        return Step.TAKE_OVER if overdue_s >= (RENEW_S if is_second else 0) else waiting
+        return NextStep.TAKE_OVER if overdue_s >= (RENEW_S if is_second else 0) else waiting
 
     # This node has no copy that is known to be current. With the names in its own cache, a part of a save could look
     # whole. So if no listed node is left, the store is the only truth.
-    return Step.DISSOLVE if silent_s >= WATCH_S and not _copies(now) else waiting
+    return NextStep.DISSOLVE if silent_s >= WATCH_S and not _copies(now) else waiting
 
 
-def _decide_as_stranger(now: Situation) -> Step:
+def _decide_as_stranger(now: Situation) -> NextStep:
     """Decides for a node whose cluster, if it has one, is not the owner of the store."""
     record = now.record
     if record is None:
         if now.cluster_id:
-            return Step.CLAIM  # someone has deleted or damaged the record
+            return NextStep.CLAIM  # someone has deleted or damaged the record
         # a live owner replaces a damaged record with its next renewal
-        return Step.WAIT if now.is_damaged and now.unrenewed_s < SILENT_S else Step.FOUND
+        return NextStep.WAIT if now.is_damaged and now.unrenewed_s < SILENT_S else NextStep.FOUND
     address = record.cluster
     if address is not None and now.answers:
-        return Step.JOIN
+        return NextStep.JOIN
     is_expired = (now.now_ns - record.renewed_ns) / 1e9 >= EXPIRED_S
     if address is not None:
         # After an outage of the store, the record is old although its cluster lives. And a clock may be far ahead.
         is_expired = now.unrenewed_s >= (WATCH_S if is_expired else EXPIRED_S)
     if not (record.released or is_expired):
-        return Step.WAIT
+        return NextStep.WAIT
     # A job or a single mount has used the store between two mounts of this cluster.
     is_continued = bool(now.cluster_id) and address is None and not now.is_mounted
-    return Step.CLAIM if is_continued else Step.FOUND
+    return NextStep.CLAIM if is_continued else NextStep.FOUND
 
 
 def _copies(now: Situation) -> list[float]:
@@ -141,22 +139,22 @@ def _copies(now: Situation) -> list[float]:
     return [answer.lag_s for answer in now.answers if answer.lag_s is not None]
 
 
-def next_record(now: Situation, step: Step, own: Owner, me: ListedNode) -> Owner | None:
+def next_record(now: Situation, step: NextStep, own: Owner, me: ListedNode) -> Owner | None:
     """Returns the record that a step writes; None if it writes none.
 
     *own*: the record of this node's cluster, with its generation. With a quorum, it lists the live nodes.
     """
     record, address = now.record, now.address
     assert own.cluster is not None
-    if step is Step.CLAIM:
+    if step is NextStep.CLAIM:
         return _renewed(now, own, own.cluster, is_led=True)
-    if record is None or record.id != now.cluster_id or step is Step.FOLLOW:
+    if record is None or record.id != now.cluster_id or step is NextStep.FOLLOW:
         return None
-    if step is Step.DISSOLVE:
+    if step is NextStep.DISSOLVE:
         ended = msgspec.structs.replace(own, id=f"{own.id}-dissolved", released=True)
         assert address is not None
         return _renewed(now, ended, msgspec.structs.replace(address, nodes=()), is_led=False)
-    if step is Step.TAKE_OVER:
+    if step is NextStep.TAKE_OVER:
         assert address is not None
         if address.generation.by == me.id and not (
             address.generation.is_ready and now.generation.is_ready
@@ -169,7 +167,7 @@ def next_record(now: Situation, step: Step, own: Owner, me: ListedNode) -> Owner
         nodes = me, *(node for node in address.nodes if node.id != me.id)
         begun = msgspec.structs.replace(address, generation=generation, nodes=nodes)
         return _renewed(now, own, begun, is_led=True)
-    if step is Step.STAY and now.has_quorum:
+    if step is NextStep.STAY and now.has_quorum:
         # The elected node renews the record. Others do so only if it fails to, or if the list has changed.
         is_listed = address is not None and (address.generation, address.nodes) == (
             own.cluster.generation,

@@ -32,7 +32,7 @@ from mount.config.patience import patience_of
 from mount.config.settings import AUTO, JOIN_ADVICE, ConfigError, Settings, check_node
 from mount.daemon.bootstrap import certificates, own_address, protocol
 from mount.daemon.bootstrap.admission import REMOVAL_S, Applicant
-from mount.daemon.bootstrap.arrival import Arrival, Ways, withdraw
+from mount.daemon.bootstrap.arrival import NodeArrival, Ways, withdraw
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
 from mount.daemon.bootstrap.owner_watch import address_of, store_of
@@ -150,7 +150,7 @@ class Enrolment(NamedTuple):
                 self._has_token_of,
                 self.takes_over,
             )
-            trio.run(Arrival(store, state, ways, self.on_waiting).run)
+            trio.run(NodeArrival(store, state, ways, self.on_waiting).run)
         if state.is_enrolled():
             if state.node_id() == before:
                 self._resume(loaded)
@@ -201,13 +201,9 @@ class Enrolment(NamedTuple):
 
     @property
     def _flag(self) -> str:
-        return (
-            "--join"
-            if self.given.join
-            else "--new-cluster"
-            if self.given.new_cluster
-            else _AUTO_FLAG
-        )
+        if self.given.join:
+            return "--join"
+        return "--new-cluster" if self.given.new_cluster else _AUTO_FLAG
 
     def _target(self) -> Address | None:
         address = self.given.join_address()

@@ -24,7 +24,7 @@ from fs.safety_times import LOOK_S, RENEW_S
 from fs.storage.base import OWNER_KEY, ObjectStore, StoreError
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
 from mount.daemon.bootstrap import succession
-from mount.daemon.bootstrap.decision import Situation, Step, decide, next_record
+from mount.daemon.bootstrap.decision import NextStep, Situation, decide, next_record
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.owner_watch import OwnerWatch, address_of
 from mount.daemon.bootstrap.roster import Roster, remember_members
@@ -146,32 +146,34 @@ class Healer:
     async def _step(self) -> None:
         now = await self._look()
         step, self.problem = decide(now), ""
-        if step in (Step.FOUND, Step.JOIN, Step.WAIT):
+        if step in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
             raise StoreLost(self._describe_loss(now))
         if not self._state.config().cluster_id:
-            step = step if step in (Step.FOLLOW, Step.STAND_BY) else Step.STAY
+            step = step if step in (NextStep.FOLLOW, NextStep.STAND_BY) else NextStep.STAY
         elif record := next_record(now, step, self._watch.own_record(self._nodes()), self._me()):
-            if not await self._watch.write(record, is_decisive=step is Step.TAKE_OVER):
+            if not await self._watch.write(record, is_decisive=step is NextStep.TAKE_OVER):
                 self._looked_s = -math.inf  # another node was faster
                 return
             self._record = record
         address = None if self._record is None else self._record.cluster
-        if step is Step.CLAIM:
+        if step is NextStep.CLAIM:
             url = self._watch.store.url(OWNER_KEY)
             log.warning("%s was deleted or is no record of ckptfs; wrote it again", url)
-        elif step is Step.DISSOLVE:
+        elif step is NextStep.DISSOLVE:
             raise StoreLost("no node with a current copy of the cluster's file names is left")
         elif address is None:
             pass
-        elif step is Step.TAKE_OVER:
+        elif step is NextStep.TAKE_OVER:
             async with self._pausing_rounds():
                 await self._take_over(address.generation)
-        elif step is Step.FOLLOW:
+        elif step is NextStep.FOLLOW:
             async with self._pausing_rounds():
                 await self._follow(address)
-        elif step is Step.STAND_BY:
+        elif step is NextStep.STAND_BY:
             await self._stand_by(address)
-        self.may_run_etcd = step is not Step.STAND_BY and self._state.config().generation.is_ready
+        self.may_run_etcd = (
+            step is not NextStep.STAND_BY and self._state.config().generation.is_ready
+        )
 
     def _describe_loss(self, now: Situation) -> str:
         assert now.record is not None

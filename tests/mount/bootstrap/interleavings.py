@@ -18,7 +18,7 @@ from typing import NamedTuple
 from fs.safety_times import EXPIRED_S, RENEW_S, VALID_S
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
 from mount.daemon.bootstrap import decision
-from mount.daemon.bootstrap.decision import Sighting, Situation, Step
+from mount.daemon.bootstrap.decision import NextStep, Sighting, Situation
 
 NOW_NS = 10**18
 TICK_S = RENEW_S + 0.01
@@ -50,7 +50,7 @@ class Node(NamedTuple):
     unrenewed: int = 0
     unled: int = 0
     gone: int = 0
-    writing: tuple[Step, Record] | None = (
+    writing: tuple[NextStep, Record] | None = (
         None  # a request on its way; it ends if the record changes
     )
 
@@ -145,7 +145,7 @@ def ask(record, node, answers, quorum):
         node.unrenewed * TICK_S, node.unled * TICK_S, node.gone * TICK_S,
     )  # fmt: skip
     step = decision.decide(now)
-    if step is Step.FOUND:
+    if step is NextStep.FOUND:
         number = record.generation.number + 1 if record else 1
         return step, Record(f"{node.id}/{number}", Generation(number, node.id), (node.id,))
     own = Owner(node.cluster, "", cluster=ClusterAddress("", node.generation, listed_nodes(quorum)))
@@ -183,28 +183,28 @@ def steps_of(world, index, quorums):
         sorted(one.id for one in quorums.get(node.id, ()) if one.copy and not one.is_stale)
     )
     step, new = ask(record, node, answers, quorum)
-    if step is Step.STAY and quorum and node.copy != MEMBER:
+    if step is NextStep.STAY and quorum and node.copy != MEMBER:
         return  # only members look
-    if node.cluster and step in (Step.FOUND, Step.JOIN, Step.WAIT):
+    if node.cluster and step in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
         yield "loses the store", world.with_node(index, **Node(node.id, node.trouble)._asdict())
-    elif step is Step.JOIN:
+    elif step is NextStep.JOIN:
         if contact := next((one for one in listed if one.id in quorums), None):
             yield (
                 "JOIN",
                 world.with_node(index, cluster=contact.cluster, generation=contact.generation),
             )
-    elif step is Step.FOLLOW:
+    elif step is NextStep.FOLLOW:
         following = world.with_node(index, generation=record.generation, copy="", runs_etcd=True)
         yield "FOLLOW", following.with_node(index, members=record.listed)
-    elif step is Step.TAKE_OVER and record.generation == new.generation:
+    elif step is NextStep.TAKE_OVER and record.generation == new.generation:
         yield "goes on with its takeover", go_on(world, index)
-    elif step in (Step.FOUND, Step.TAKE_OVER, Step.DISSOLVE):
-        assert step is not Step.DISSOLVE or not listed_copies(world), (
+    elif step in (NextStep.FOUND, NextStep.TAKE_OVER, NextStep.DISSOLVE):
+        assert step is not NextStep.DISSOLVE or not listed_copies(world), (
             "dissolved beside a current copy"
         )
         yield f"decides to {step.name}", world.with_node(index, writing=(step, new))
-    elif step is not Step.WAIT:
-        world = world.with_node(index, runs_etcd=step is not Step.STAND_BY)
+    elif step is not NextStep.WAIT:
+        world = world.with_node(index, runs_etcd=step is not NextStep.STAND_BY)
         yield step.name, world if new is None else world.with_record(new)
 
 
@@ -219,9 +219,9 @@ def listed_copies(world):
 
 def after_write(world, index, step):
     node, record = world.nodes[index], world.record
-    if step is Step.TAKE_OVER:
+    if step is NextStep.TAKE_OVER:
         return go_on(world, index)
-    if step is Step.DISSOLVE:
+    if step is NextStep.DISSOLVE:
         return world
     founder = Node(node.id, node.trouble, record.cluster, record.generation, MEMBER, (node.id,))
     world = world._replace(etcds=world.etcds | {Etcd(*record[:2], (node.id,))})

@@ -21,7 +21,7 @@ from fs.storage.owner import (
 )
 from fs.storage.ownership import Ownership
 from mount.daemon.bootstrap import decision
-from mount.daemon.bootstrap.decision import Sighting, Situation, Step, decide
+from mount.daemon.bootstrap.decision import NextStep, Sighting, Situation, decide
 from tests.mount.bootstrap import interleavings as model
 from tests.support.nodes.memory_store import MemoryStore
 
@@ -81,20 +81,23 @@ def test_a_fault_of_one_period_changes_no_generation(fault):
 @pytest.mark.parametrize(
     ("facts", "step"),
     [
-        ({"record": None}, Step.FOUND),
-        ({"record": None, "is_damaged": True}, Step.WAIT),
-        ({"record": None, "is_damaged": True, "unrenewed_s": SILENT_S}, Step.FOUND),
-        ({"record": None, "cluster_id": "x"}, Step.CLAIM),
-        ({"record": record(released=True)}, Step.FOUND),
-        ({"record": record(EXPIRED_S)}, Step.WAIT),  # the store may just have returned
-        ({"record": record(EXPIRED_S), "unrenewed_s": WATCH_S}, Step.FOUND),
-        ({"record": record(-1e6), "unrenewed_s": EXPIRED_S}, Step.FOUND),  # a clock is far ahead
+        ({"record": None}, NextStep.FOUND),
+        ({"record": None, "is_damaged": True}, NextStep.WAIT),
+        ({"record": None, "is_damaged": True, "unrenewed_s": SILENT_S}, NextStep.FOUND),
+        ({"record": None, "cluster_id": "x"}, NextStep.CLAIM),
+        ({"record": record(released=True)}, NextStep.FOUND),
+        ({"record": record(EXPIRED_S)}, NextStep.WAIT),  # the store may just have returned
+        ({"record": record(EXPIRED_S), "unrenewed_s": WATCH_S}, NextStep.FOUND),
+        (
+            {"record": record(-1e6), "unrenewed_s": EXPIRED_S},
+            NextStep.FOUND,
+        ),  # a clock is far ahead
         (
             {"record": record(EXPIRED_S), "unrenewed_s": 1e6, "answers": (Sighting(FIRST),)},
-            Step.JOIN,
+            NextStep.JOIN,
         ),
-        ({"record": record(released=True, cluster=None), "cluster_id": "y"}, Step.CLAIM),
-        ({"record": record(released=True), "cluster_id": "y"}, Step.FOUND),
+        ({"record": record(released=True, cluster=None), "cluster_id": "y"}, NextStep.CLAIM),
+        ({"record": record(released=True), "cluster_id": "y"}, NextStep.FOUND),
     ],
 )
 def test_a_starting_node_decides_by_the_record(facts, step):
@@ -103,9 +106,9 @@ def test_a_starting_node_decides_by_the_record(facts, step):
 
 def test_no_node_takes_over_beside_release_0_8():
     survivor = Situation(None, NOW_NS, "b", "x", FIRST, lag_s=0.0, unled_s=1e6, gone_s=1e6)
-    assert decide(survivor._replace(record=record())) is Step.TAKE_OVER
+    assert decide(survivor._replace(record=record())) is NextStep.TAKE_OVER
     for old in (record(cluster=None), record(ids=["", "b"])):
-        assert decide(survivor._replace(record=old)) is Step.STAY
+        assert decide(survivor._replace(record=old)) is NextStep.STAY
 
 
 def test_the_elected_node_of_an_old_generation_changes_nothing():
@@ -139,7 +142,7 @@ def test_a_changed_record_is_damaged_or_gets_a_decision():
             now = Situation(
                 found, NOW_NS, "b", rng.choice(["", "x"]), FIRST, lag_s=0.0, unled_s=1e3
             )
-            if (step := decide(now)) not in (Step.FOUND, Step.JOIN, Step.WAIT):
+            if (step := decide(now)) not in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
                 decision.next_record(now, step, record(), ListedNode("b", "::1", 1))
             assert all(
                 "\n" not in node.host for node in (found.cluster.nodes if found.cluster else ())
