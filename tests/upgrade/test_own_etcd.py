@@ -91,9 +91,10 @@ def test_a_cluster_of_the_release_changes_to_auto_node_by_node(node, tmp_path): 
             assert describe(reader.path / "files") == expected(fill)
 
     site.await_listed(3)
+    number = site.record().cluster.generation.number
     send([a, b], signal.SIGSTOP)
     for each in (a, b):
         each.kill()
     for each in (*site.start("a"), c):
         assert describe(each.path / "files") == expected(fill)
-    assert (site.record().id, site.record().cluster.generation.number) == (cluster_id, 2)
+    assert (site.record().id, site.record().cluster.generation.number) == (cluster_id, number + 1)

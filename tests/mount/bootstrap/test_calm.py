@@ -42,9 +42,9 @@ def test_an_idle_cluster_sends_at_most_30_requests_a_minute(cluster):
     nodes, proxy, _ = cluster
     save(nodes[0], "file", "text")
     time.sleep(60)
-    before = proxy.counts()
+    before = proxy.counts
     time.sleep(180)
-    sent = proxy.counts() - before
+    sent = proxy.counts - before
     print(sent)
     assert 0 < sent.total() <= 3 * 30
 

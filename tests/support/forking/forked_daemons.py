@@ -11,6 +11,7 @@ import importlib
 import os
 import subprocess
 import sys
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -38,6 +39,7 @@ class Popen(subprocess.Popen[bytes]):
 def _run(command: Sequence[str], pass_fds: Sequence[int]) -> None:
     """Does what exec() would do for a Python process, and runs the module."""
     forks.imitate_exec(command, pass_fds)
+    weakref.finalize._registry.clear()  # at the exit, they would close the command's connections to the store
     if sys.argv[0] == "mount.daemon.supervisor" and "CKPTFS_NO_RESEND" in os.environ:
         protocol.NOTIFY_RESEND = 999  # the kernel answers EINVAL, as before Linux 6.9
     if sys.argv[0] == "mount.daemon.worker":
