@@ -114,6 +114,22 @@ def test_survivor_of_a_failed_command_stores_its_replicas(site):
 
 @with_etcd
 @long
+def test_survivor_without_a_store_reads_its_replicas(site):
+    """The nodes meet in the home directory, and have no owner record that could break a tie."""
+    site.config.write_text("")  # its rule needs a store
+    write = 'echo kept > "$CKPTFS_DIR/f"; ckptfs wait --until replicated "$CKPTFS_DIR"; '
+    handler = 'last() { cat "$CKPTFS_DIR/f"; exit 9; }; trap last TERM; '
+    scripts = {"a": write + "echo ready; await never", "b": handler + "echo ready; await never"}
+    a, b = site.start_step(scripts, "--durable", "")
+    for task in (a, b):
+        task.until_printed("ready")
+    a.kill_all()
+    harness.kill_pid(b.process.pid, signal.SIGTERM)
+    assert b.wait() == 9 and "kept" in b.output, b.output
+
+
+@with_etcd
+@long
 @pytest.mark.parametrize(("part", "status"), [("etcd", 0), ("node", 0), ("node", 9)])
 def test_end_waits_for_a_paused_part(site, part, status):
     a, b = site.start_step({"a": REPLICATED + "await end", "b": f"await end; exit {status}"})
