@@ -294,7 +294,7 @@ def mount_node(
     run = run_dir.RunDir(given.settings.name or run_dir.default_name(os.path.realpath(mountpoint)))
     while True:
         try:
-            with enrolment.enrolled(given) as loaded:
+            with enrolment._replace(run=run).enrolled(given) as loaded:
                 loaded.check_complete()
                 if not set_aside and (
                     text := rescue_other_cluster(run, enrolment.state.config().cluster_id)

@@ -36,7 +36,7 @@ from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.healing import Healer, StoreLost
 from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership, quorum_advice
 from mount.daemon.bootstrap.own_address import listen
-from mount.daemon.bootstrap.owner_watch import store_of
+from mount.daemon.bootstrap.owner_watch import is_store_of, store_of
 from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
 from mount.daemon.bootstrap.server import JoinServer
 from mount.daemon.bootstrap.spare import Spare
@@ -78,11 +78,9 @@ class Agent:
         lease_s = max(MIN_LEASE_S, math.ceil(arguments["settings"]["lease_s"]))
         self._membership = OwnMembership(state, self._roster, self._etcd, lease_s)
         settings, is_job = arguments["settings"], bool(arguments.get("is_job"))
+        store = store_of(settings) if settings["durable"] and not is_job else None
         # a worker refuses a node whose store is not that of its cluster
-        has_store = settings["durable"] and settings["durable"] == state.config().shared.get(
-            "durable"
-        )
-        self._store = store = store_of(settings) if has_store and not is_job else None
+        self._store = store = store if store and is_store_of(state, store, settings["s3"]) else None
         self._spare = Spare(state, self._roster, lease_s)
         self._healer: Healer | None = None
         if store is not None:
@@ -304,7 +302,7 @@ class Agent:
         """Lets the mount continue if etcd is ready, or if the node has files to serve without it."""
         waited_s = time.monotonic() - self._started_s
         limit_s = QUORUM_WAIT_S + (START_S if self._healer and self._healer.is_able else 0)
-        has_files = not self._arguments["is_new"]
+        has_files = not (self._arguments["is_new"] or (self._healer and self._healer.is_stranded))
         if is_settled or (waited_s > ENTRY_WAIT_S if has_quorum else has_files):
             self._is_starting = False
         elif waited_s > limit_s and (not self._is_patient or await self._has_dead_member()):

@@ -96,7 +96,7 @@ class NodeArrival:
         if not self._is_checked:  # a missing directory would look like a store without an owner
             await run_in_thread(self._store.check, abandon_on_cancel=True)
             self._is_checked = True
-        return await self._watch.look()
+        return (await self._watch.look())._replace(is_auto=self._ways.is_auto)
 
     async def _step(self, now: Situation) -> str:
         """Takes one step. Returns why the node waits; "" if it has arrived."""
@@ -111,7 +111,8 @@ class NodeArrival:
             and owner_id == self._first_owner_id
             and not (ways.is_auto and now.answers)
         ):
-            step = NextStep.CLAIM if now.cluster_id else NextStep.FOUND
+            is_continued = now.cluster_id and (now.record is None or not ways.is_auto)
+            step = NextStep.CLAIM if is_continued else NextStep.FOUND
         if step is NextStep.CLAIM:  # without its ID, the worker does that
             return await self._claim(now) if self._state.config().cluster_id else ""
         if step is NextStep.FOUND and ways.found is not None:

@@ -52,6 +52,7 @@ class Situation(NamedTuple):
     cluster_id: str = ""  # "": it belongs to no cluster
     generation: Generation = Generation()
     is_mounted: bool = False
+    is_auto: bool = False  # otherwise a new cluster would need new tokens
     has_quorum: bool = False
     lag_s: float | None = None  # as in Sighting
     answers: tuple[Sighting, ...] = ()  # of the other listed nodes
@@ -109,6 +110,8 @@ def decide(now: Situation) -> NextStep:
 
     # This node has no copy that is known to be current. With the names in its own cache, a part of a save could look
     # whole. So if no listed node is left, the store is the only truth.
+    if record.released and not now.is_auto:
+        return waiting  # its members may still be mounted again, and it keeps no other node from founding
     return NextStep.DISSOLVE if silent_s >= WATCH_S and not _copies(now) else waiting
 
 
@@ -129,9 +132,16 @@ def _decide_as_stranger(now: Situation) -> NextStep:
         is_expired = now.unrenewed_s >= (WATCH_S if is_expired else EXPIRED_S)
     if not (record.released or is_expired):
         return NextStep.WAIT
-    # A job or a single mount has used the store between two mounts of this cluster.
-    is_continued = bool(now.cluster_id) and address is None and not now.is_mounted
+    # A job or a single mount has used the store between two mounts of this cluster, whose etcd is outdated now.
+    is_continued = bool(now.cluster_id) and address is None and not (now.is_mounted or now.is_auto)
     return NextStep.CLAIM if is_continued else NextStep.FOUND
+
+
+def is_stranded(now: Situation) -> bool:
+    """Returns whether a node's cluster will be dissolved, unless a node with a copy returns."""
+    if (address := now.address) is None or not now.is_auto or now.has_quorum or _copies(now):
+        return False
+    return now.lag_s is None or all(node.id != now.node_id for node in address.nodes)
 
 
 def _copies(now: Situation) -> list[float]:

@@ -35,7 +35,7 @@ from mount.daemon.bootstrap.admission import REMOVAL_S, Applicant
 from mount.daemon.bootstrap.arrival import NodeArrival, Ways, withdraw
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
-from mount.daemon.bootstrap.owner_watch import address_of, store_of
+from mount.daemon.bootstrap.owner_watch import address_of, is_store_of, store_of
 from mount.daemon.bootstrap.protocol import Grant, JoinRefused, NoGrant
 from mount.daemon.bootstrap.roster import known_members, remember_members
 from mount.daemon.bootstrap.server import NODE_DAYS, authority_of
@@ -63,12 +63,14 @@ class Enrolment(NamedTuple):
     """The node with this *state*. *given*: its own settings, with `new_cluster`, `join` or the cluster `auto`.
 
     *takes_over*: the flag of that name. *on_waiting*: is called with the reason for a wait, and may raise.
+    *run*: the run directory of the mount.
     """
 
     given: Settings
     state: StateDir
     takes_over: bool = False
     on_waiting: Callable[[str], None] = lambda reason: None
+    run: RunDir | None = None
 
     @property
     def token_file(self) -> Path | None:
@@ -139,8 +141,12 @@ class Enrolment(NamedTuple):
 
     def _enrol(self, loaded: LoadedSettings) -> None:
         state = self.state
-        if self._is_auto and state.is_enrolled() and _has_expired(state):
-            state.forget()  # it is no member, and can be admitted again
+        if (
+            self._is_auto
+            and state.is_enrolled()
+            and (_has_expired(state) or self._may_be_copy(loaded))
+        ):
+            state.forget()  # the node can be admitted again
         before = state.node_id() if state.is_enrolled() else ""
         if (store := self._store(loaded)) is not None:
             ways = Ways(
@@ -165,6 +171,12 @@ class Enrolment(NamedTuple):
         if quota_bytes := self.given.etcd_quota_bytes():
             state.update(quota_bytes=quota_bytes)
 
+    def _may_be_copy(self, loaded: LoadedSettings) -> bool:
+        """Returns whether the state may have come with a machine's image: it has another address, and no files."""
+        host = own_address.chosen_host(loaded.settings)
+        has_files = self.run is None or self.run.has_data()
+        return not has_files and own_address.has_moved(self.state.config().address, host)
+
     def _store(self, loaded: LoadedSettings) -> ObjectStore | None:
         """Returns the store whose record decides about this node's cluster. A job has rules of its own."""
         settings, config = (
@@ -182,7 +194,7 @@ class Enrolment(NamedTuple):
                 f"{self.state.path}"
             )
         # otherwise the worker says which store the cluster has
-        return store if config is None or config.shared.get("durable") == settings.durable else None
+        return store if config is None or is_store_of(self.state, store, settings.s3) else None
 
     @property
     def _is_auto(self) -> bool:

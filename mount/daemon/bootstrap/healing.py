@@ -24,7 +24,7 @@ from fs.safety_times import LOOK_S, RENEW_S
 from fs.storage.base import OWNER_KEY, ObjectStore, StoreError
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
 from mount.daemon.bootstrap import succession
-from mount.daemon.bootstrap.decision import NextStep, Situation, decide, next_record
+from mount.daemon.bootstrap.decision import NextStep, Situation, decide, is_stranded, next_record
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.owner_watch import OwnerWatch, address_of
 from mount.daemon.bootstrap.roster import Roster, remember_members
@@ -47,6 +47,7 @@ class Healer:
 
     *pausing_rounds*: inside it, the agent leaves the members of etcd alone.
     `may_run_etcd`: this node's member is not known to be outdated. `problem`: for `ckptfs status`.
+    `is_stranded`: files that were saved on this node now would probably be set aside.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class Healer:
         self.has_looked = trio.Event()
         self.may_run_etcd = state.config().generation.is_ready
         self.problem = ""
+        self.is_stranded = False
 
     @property
     def is_able(self) -> bool:
@@ -138,6 +140,7 @@ class Healer:
         self._record, self._looked_s = now.record, time.monotonic()
         return now._replace(
             is_mounted=True,
+            is_auto=self._state.config().is_auto,
             has_quorum=has_quorum and self._roster.has_quorum,
             generation=self._state.config().generation,
             lag_s=self.lag_s(),
@@ -145,7 +148,7 @@ class Healer:
 
     async def _step(self) -> None:
         now = await self._look()
-        step, self.problem = decide(now), ""
+        step, self.problem, self.is_stranded = decide(now), "", is_stranded(now)
         if step in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
             raise StoreLost(self._describe_loss(now))
         if not self._state.config().cluster_id:

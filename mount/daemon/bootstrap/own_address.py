@@ -44,13 +44,18 @@ def choose(host: str, port: int | None, contacts: list[Address]) -> Address:
     return last
 
 
+def has_moved(old: Address, host: str) -> bool:
+    """Returns whether an enrolled node needs another address. *host*: "" for any."""
+    return host != old.host and bool(host or _has_lost(old))
+
+
 def keep_or_move(state: StateDir, host: str, contact: Address | None = None) -> None:
     """Checks the ports of an enrolled node, and records a new address. *host*: "" for any. Raises CkptfsError.
 
     The agent then tells the other members (OwnMembership.reconcile).
     """
     old, members = state.config().address, known_members(state.tls)
-    if host == old.host or not (host or _has_lost(old)):
+    if not has_moved(old, host):
         _check_ports(old)
         return
     new = choose(host, old.port, [each for each in (contact, *members) if each and each != old])

@@ -36,6 +36,12 @@ def store_of(settings: dict[str, Any]) -> ObjectStore:
     return open_store(settings["durable"], S3Options(**settings["s3"]))
 
 
+def is_store_of(state: StateDir, store: ObjectStore, s3: dict[str, Any]) -> bool:
+    """Returns whether a node's cluster was given this store, in any spelling. Raises CkptfsError."""
+    durable = state.config().shared.get("durable")
+    return bool(durable) and store_of({"durable": durable, "s3": s3}).describe() == store.describe()
+
+
 def address_of(node: ListedNode) -> Address:
     return Address(node.host, node.port)
 
@@ -107,7 +113,13 @@ class OwnerWatch:
                     return
                 context = protocol.anonymous_context(pem)  # only now it proves that it has a key
                 grant = await protocol.ask(address_of(node), context, protocol.AskAuthority())
-                if grant.node_id == node.id:  # a replacement can have the same address
+                is_copied = grant.store_hash not in (
+                    "",
+                    protocol.hash_of_store(self.store.describe()),
+                )
+                if is_copied and not now.cluster_id:  # the record has come with a copy of its store
+                    strangers.append(address_of(node))
+                elif grant.node_id == node.id:  # a replacement can have the same address
                     answers.append(Sighting(grant.generation, grant.lag_s))
 
         async def knock(member: Address) -> None:

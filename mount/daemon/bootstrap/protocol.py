@@ -9,6 +9,8 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import os
 import ssl
 from typing import Any
 
@@ -83,6 +85,12 @@ class Grant(msgspec.Struct):
     node_id: str = ""
     generation: Generation = Generation()
     lag_s: float | None = None
+    store_hash: str = ""
+
+
+def hash_of_store(description: str) -> str:
+    """Returns what a node tells anybody about its store; "" if it does not know that yet."""
+    return description and hashlib.sha256(os.fsencode(description)).hexdigest()
 
 
 class NoGrant(CkptfsError):

@@ -2,7 +2,7 @@
 
 Invariants:
 - Without a valid token, the proof of store_proof.py or a certificate of the cluster, a client gets only the CA
-  certificate and what the owner record says too.
+  certificate, a hash of the store's name, and what the owner record says too.
 - After REFUSALS wrong tokens, an address gets one more attempt every REFUSAL_S. The log has no line for the others.
 - Connections, their duration and the table of addresses are bounded.
 """
@@ -139,6 +139,7 @@ class JoinServer:
                     node_id=self._state.node_id(),
                     generation=self._state.config().generation,
                     lag_s=self._lag_s(),
+                    store_hash=protocol.hash_of_store(self._state.config().store),
                 )
             if isinstance(question, AskAdmission):
                 return await self._check_token(question, client)

@@ -141,7 +141,7 @@ def ask(record, node, answers, quorum):
         owner = Owner(record.cluster, "", None, renewed_ns, record.released, cluster=address)
     now = Situation(
         owner, NOW_NS, node.id if node.cluster else "", node.cluster, node.generation,
-        bool(node.cluster), bool(quorum), lag_of(node), answers, False,
+        bool(node.cluster), True, bool(quorum), lag_of(node), answers, False,
         node.unrenewed * TICK_S, node.unled * TICK_S, node.gone * TICK_S,
     )  # fmt: skip
     step = decision.decide(now)

@@ -104,6 +104,18 @@ def test_a_starting_node_decides_by_the_record(facts, step):
     assert decide(Situation(now_ns=NOW_NS, **facts)) is step
 
 
+@pytest.mark.parametrize("is_auto", [False, True])
+def test_only_auto_gives_up_a_released_cluster(is_auto):
+    """With tokens, a new cluster would need a person."""
+    now = Situation(record(released=True, cluster=None), NOW_NS, "d", "y", FIRST, is_auto=is_auto)
+    assert decide(now) is (NextStep.FOUND if is_auto else NextStep.CLAIM)
+    now = now._replace(record=record(released=True), cluster_id="x", unled_s=1e6)
+    assert decide(now) is (NextStep.DISSOLVE if is_auto else NextStep.STAY)
+    assert decision.is_stranded(now) == is_auto
+    assert not decision.is_stranded(now._replace(answers=(Sighting(FIRST, 0.0),)))
+    assert not decision.is_stranded(now._replace(node_id="a", lag_s=0.0))
+
+
 def test_no_node_takes_over_beside_release_0_8():
     survivor = Situation(None, NOW_NS, "b", "x", FIRST, lag_s=0.0, unled_s=1e6, gone_s=1e6)
     assert decide(survivor._replace(record=record())) is NextStep.TAKE_OVER

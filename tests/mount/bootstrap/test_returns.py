@@ -1,0 +1,106 @@
+"""A node with `--cluster auto` is mounted again, after its state or its store has been used elsewhere."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.mount.bootstrap.test_healing import save, site  # noqa: F401
+from tests.mount.bootstrap.test_members import wait_for_text
+from tests.support.harness import Mount
+from tests.support.waiting import DEADLINE, wait_until
+
+pytestmark = [pytest.mark.mount, pytest.mark.services]
+
+
+def mount(one, store, *flags):
+    return one.start("--cluster", "auto", "--durable", store, *flags)
+
+
+def umount(one):
+    one.mount.cli("umount", str(one.path))
+
+
+def test_machines_from_the_image_of_a_node_become_one_cluster(site):  # noqa: F811
+    (a,) = site.start("a")
+    save(a, "old", "text")
+    umount(a)
+    b, c = site.node("b"), site.node("c")
+    for one in (b, c):
+        shutil.copytree(a.state.path, one.state.path)
+        mount(one, site.store)
+    save(b, "new", "text")
+    assert sorted(os.listdir(c.path)) == ["new", "old"]
+
+
+def test_a_node_finds_what_a_single_mount_has_saved_meanwhile(site):  # noqa: F811
+    (a,) = site.start("a")
+    for name in ("latest", "deleted"):
+        save(a, name, "old")
+    umount(a)
+    single = Mount.start("64MiB", "plain", ("--durable", str(site.store)), {"CKPTFS_METRICS": ""})
+    try:
+        (single.path / "latest").write_text("new")
+        (single.path / "deleted").unlink()
+        single.cli("wait", str(single.path), "--timeout", DEADLINE)
+        single.umount()
+    finally:
+        single.close()
+    mount(a, site.store)
+    assert {path.name: path.read_text() for path in a.path.iterdir()} == {"latest": "new"}
+
+
+def test_a_node_that_left_first_waits_for_the_one_that_has_etcd(site):  # noqa: F811
+    a, b = site.start("a") + site.start("b")
+    site.await_listed(2)
+    save(a, "old", "text")
+    before = site.record().id
+    for one in (a, b):
+        umount(one)
+
+    def count_warnings():
+        return a.mount.log(1 << 20).count("WARNING ckptfs.bootstrap")
+
+    warnings = count_warnings()
+    with ThreadPoolExecutor() as pool:
+        start = pool.submit(mount, a, site.store)
+        wait_until(lambda: start.done() or count_warnings() > warnings, "the warning", 0.2)
+        assert not start.done()
+        mount(b, site.store)
+        start.result()
+    wait_for_text(a, "old", "text")
+    assert site.record().id == before
+
+
+@pytest.mark.long
+def test_a_node_that_left_first_keeps_its_saves_if_it_stays_alone(site):  # noqa: F811
+    a, b = site.start("a") + site.start("b")
+    site.await_listed(2)
+    for one in (a, b):
+        umount(one)
+    mount(a, site.store)
+    (a.path / "new").write_text("text")
+    site.await_stored("new", "text")
+
+
+def test_a_survivor_heals_with_any_spelling_of_the_store(site):  # noqa: F811
+    (a,), b = site.start("a"), site.node("b")
+    mount(b, f"file://{site.store}/")
+    site.await_listed(2)
+    a.kill()
+    (b.path / "new").write_text("text")
+    site.await_stored("new", "text")
+
+
+def test_a_copy_of_a_store_gets_a_cluster_of_its_own(site):  # noqa: F811
+    (a,) = site.start("a")
+    save(a, "old", "text")
+    before, b = site.record().id, site.node("b")
+    shutil.copytree(site.store, copy := site.store.with_name("copy"))
+    mount(b, copy, "--take-over")
+    save(b, "new", "text")
+    assert (sorted(os.listdir(b.path)), os.listdir(a.path)) == (["new", "old"], ["old"])
+    assert site.record().id == before
