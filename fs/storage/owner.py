@@ -122,9 +122,10 @@ class Owner(msgspec.Struct, frozen=True):
 
     def refusal(self, store: ObjectStore) -> str:
         """Returns the message for another mount that wants the store."""
+        joining = "" if self.cluster is None else "join it with --cluster auto or its token, "
         return (
             f"{store.describe()} belongs to {self.name}, which renewed its ownership lease {self.age_s():.0f} s ago: "
-            f"unmount that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with "
+            f"{joining}unmount that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with "
             f"--take-over; {HOW_TO_READ}"
         )
 

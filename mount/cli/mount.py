@@ -9,10 +9,13 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 import signal
+import sys
 import textwrap
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -58,6 +61,7 @@ if TYPE_CHECKING:
 S3_FLAGS = ("endpoint_url", "region", "profile")
 Command = TypeVar("Command", bound=Callable[..., Any])
 HELP_COLUMN = 24
+LONG_WAIT_S = 5.0  # a script is told of a longer wait for the cluster
 SECTIONS = {
     "Common options": "--durable --size --config --read-only",
     "A local disk": "--disk --disk-size",
@@ -245,7 +249,7 @@ def mount(
     if enrolment is not None:
         lifecycle.prepare_mountpoint(mountpoint, nonempty)
     with ProgressBar("mounting", quiet=as_json or foreground) as bar:
-        tell = _WaitReport(bar.show_step, foreground=foreground).tell
+        tell = _WaitReport(bar.show_step, foreground=foreground, quiet=as_json).tell
         lane = mount_node(
             mountpoint,
             given,
@@ -326,11 +330,14 @@ def mount_node(
 
 
 class _WaitReport:
-    """Tells why a node waits for its cluster: on a terminal through *show*, and in the *foreground* to the log."""
+    """Tells why a node waits for its cluster: on a terminal through *show*, and otherwise in lines."""
 
-    def __init__(self, show: Callable[[str], None], *, foreground: bool) -> None:
+    def __init__(self, show: Callable[[str], None], *, foreground: bool, quiet: bool) -> None:
         self._show = show
-        self._foreground = foreground
+        is_shown = quiet or (sys.stderr is not None and sys.stderr.isatty())
+        self._from_s = time.monotonic() + (
+            0 if foreground else math.inf if is_shown else LONG_WAIT_S
+        )
         self._systemd = Notifier(enabled=foreground, environ=dict(os.environ))
         self._said: set[str] = set()
 
@@ -339,7 +346,7 @@ class _WaitReport:
         self._systemd.notify(
             f"EXTEND_TIMEOUT_USEC={round(lifecycle.READY_TIMEOUT_S * 1e6)}", f"STATUS={reason}"
         )
-        if self._foreground and reason not in self._said:
+        if time.monotonic() >= self._from_s and reason not in self._said:
             self._said.add(reason)
             say(f"ckptfs: {reason}", err=True)
 

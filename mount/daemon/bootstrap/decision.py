@@ -110,8 +110,9 @@ def decide(now: Situation) -> NextStep:
 
     # This node has no copy that is known to be current. With the names in its own cache, a part of a save could look
     # whole. So if no listed node is left, the store is the only truth.
-    if record.released and not now.is_auto:
-        return waiting  # its members may still be mounted again, and it keeps no other node from founding
+    if record.released:
+        # Its last node has unmounted, so a fresh machine would found at once. With tokens, that needs a person.
+        silent_s = now.unled_s if now.is_auto else 0.0
     return NextStep.DISSOLVE if silent_s >= WATCH_S and not _copies(now) else waiting
 
 

@@ -109,8 +109,10 @@ def test_only_auto_gives_up_a_released_cluster(is_auto):
     """With tokens, a new cluster would need a person."""
     now = Situation(record(released=True, cluster=None), NOW_NS, "d", "y", FIRST, is_auto=is_auto)
     assert decide(now) is (NextStep.FOUND if is_auto else NextStep.CLAIM)
-    now = now._replace(record=record(released=True), cluster_id="x", unled_s=1e6)
+    now = now._replace(record=record(released=True), cluster_id="x", unled_s=WATCH_S)
     assert decide(now) is (NextStep.DISSOLVE if is_auto else NextStep.STAY)
+    assert decide(now._replace(record=record())) is NextStep.STAY
+    assert decide(now._replace(answers=(Sighting(FIRST, 0.0),))) is NextStep.STAY
     assert decision.is_stranded(now) == is_auto
     assert not decision.is_stranded(now._replace(answers=(Sighting(FIRST, 0.0),)))
     assert not decision.is_stranded(now._replace(node_id="a", lag_s=0.0))

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.mount.bootstrap.test_healing import save, site  # noqa: F401
-from tests.mount.bootstrap.test_members import wait_for_text
 from tests.support.harness import Mount
-from tests.support.waiting import DEADLINE, wait_until
+from tests.support.waiting import DEADLINE
 
 pytestmark = [pytest.mark.mount, pytest.mark.services]
 
@@ -53,37 +51,17 @@ def test_a_node_finds_what_a_single_mount_has_saved_meanwhile(site):  # noqa: F8
     assert {path.name: path.read_text() for path in a.path.iterdir()} == {"latest": "new"}
 
 
-def test_a_node_that_left_first_waits_for_the_one_that_has_etcd(site):  # noqa: F811
+def test_nodes_mount_again_in_the_order_in_which_they_have_left(site):  # noqa: F811
     a, b = site.start("a") + site.start("b")
     site.await_listed(2)
     save(a, "old", "text")
-    before = site.record().id
-    for one in (a, b):
-        umount(one)
-
-    def count_warnings():
-        return a.mount.log(1 << 20).count("WARNING ckptfs.bootstrap")
-
-    warnings = count_warnings()
-    with ThreadPoolExecutor() as pool:
-        start = pool.submit(mount, a, site.store)
-        wait_until(lambda: start.done() or count_warnings() > warnings, "the warning", 0.2)
-        assert not start.done()
-        mount(b, site.store)
-        start.result()
-    wait_for_text(a, "old", "text")
-    assert site.record().id == before
-
-
-@pytest.mark.long
-def test_a_node_that_left_first_keeps_its_saves_if_it_stays_alone(site):  # noqa: F811
-    a, b = site.start("a") + site.start("b")
-    site.await_listed(2)
     for one in (a, b):
         umount(one)
     mount(a, site.store)
     (a.path / "new").write_text("text")
     site.await_stored("new", "text")
+    mount(b, site.store)
+    assert sorted(os.listdir(b.path)) == ["new", "old"]
 
 
 def test_a_survivor_heals_with_any_spelling_of_the_store(site):  # noqa: F811
