@@ -333,7 +333,10 @@ class Reviewer:
         for save in candidates:
             if safe is None or not save.label or save.saved_ns <= safe.saved_ns:
                 return None
-            if (save.pointers or not safe.pointers) and await store.is_uploaded(save):
+            is_whole = save.files and (
+                save.pointers or not safe.pointers
+            )  # rules can exclude files
+            if is_whole and await store.is_uploaded(save):
                 return save
         return None
 

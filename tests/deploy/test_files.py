@@ -188,9 +188,12 @@ def test_commented_example_settings_are_valid(tmp_path: Path) -> None:
     text = (DEPLOY / "systemd/ckpt.toml").read_text()
     lines = [re.sub(r"^# (?=[a-z\[][^:]*( = |\]\])|\[\[)", "", line) for line in text.splitlines()]
     path = tmp_path / "all.toml"
-    path.write_text("\n".join(lines))
-    loaded = load_with_overrides(path, [])
-    loaded.settings.check_complete()
+    auto, own = (line for line in lines if line.startswith("cluster = "))
+    (tls,) = (line for line in lines if line.startswith("tls = "))
+    for others in ([own, tls], [auto]):  # the two kinds of cluster exclude each other
+        path.write_text("\n".join(line for line in lines if line not in others))
+        loaded = load_with_overrides(path, [])
+        loaded.settings.check_complete()
     assert {"durable", "cluster", "node", "tls", "domain", "rules"} <= set(loaded.origins)
 
 

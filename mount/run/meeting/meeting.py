@@ -111,7 +111,6 @@ class Meeting:
         self._invitation = f"invitation.{self._session}"
         self._names: set[str] = set()
         self._unsent: dict[str, str] = {}  # texts by name
-        self.place = board.place
         self._failing_since_s = math.inf
         self._error: Exception | None = None
         self.node = step.node
@@ -143,6 +142,10 @@ class Meeting:
                 more = {name.removeprefix(head) for name in names if name.startswith(head)}
                 self.nodes = self.nodes | more
             return names
+
+    @property
+    def place(self) -> str:
+        return self._board.place
 
     @property
     def outage_s(self) -> float:
