@@ -387,16 +387,37 @@ def running(faults):
     return world
 
 
+def checked_successors(world):
+    check(world)
+    following = successors(world)
+    if following[0][0] == "a tick" and not any(one.trouble for one in world.nodes):
+        ticks_to_heal(world._replace(faults=0))
+    return following
+
+
+def walk(start, rng, length=80):
+    """Follows one order, for more faults than `explore` can afford. Returns its steps. Raises AssertionError."""
+    world, trace = start, []
+    for _ in range(length):
+        try:
+            following = checked_successors(world)
+        except AssertionError as error:
+            raise AssertionError("\n".join([str(error), *trace, str(world)])) from None
+        faults = [one for one in following if one[1].faults < world.faults]
+        ends = [one for one in following if one[0].endswith(" ends")]
+        others = following[: len(following) - len(faults) - len(ends)]
+        text, world = rng.choice(rng.choices([faults, ends, others], [1, 1, 14])[0] or others)
+        trace.append(text)
+    return trace
+
+
 def explore(start):
     """Returns all states after *start*. Raises AssertionError with a trace."""
     reached, waiting = {start: None}, deque([start])
     while waiting:
         world = waiting.popleft()
         try:
-            check(world)
-            following = successors(world)
-            if following[0][0] == "a tick" and not any(one.trouble for one in world.nodes):
-                ticks_to_heal(world._replace(faults=0))
+            following = checked_successors(world)
         except AssertionError as error:
             trace, last = [], world
             while reached[world] is not None:

@@ -44,13 +44,18 @@ def test_nodes_that_start_at_once_become_one_cluster():
     assert {"FOUND, without a reply", "JOIN"} <= steps_in(states)
 
 
-@pytest.mark.parametrize(
-    "faults", [1, pytest.param(2, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
-)
-def test_every_order_of_steps_and_faults_heals(faults):
-    states = model.explore(model.running(faults))
+def test_every_order_of_steps_heals_after_any_fault():
+    states = model.explore(model.running(1))
     assert {"TAKE_OVER, without a reply", "FOLLOW", "STAND_BY"} <= steps_in(states)
-    assert faults == 1 or "loses the store" in steps_in(states)
+
+
+@pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.long)])
+def test_random_orders_heal_after_several_faults(count):
+    steps = set()
+    for seed in range(count):
+        trace = model.walk(model.running(2 + seed % 3), random.Random(seed))
+        steps |= {text.partition(": ")[2].partition(",")[0] for text in trace}
+    assert {"TAKE_OVER", "FOUND", "loses the store"} <= steps
 
 
 def test_the_exploration_notices_a_takeover_that_is_too_early(monkeypatch):
