@@ -143,6 +143,10 @@ class Ownership:
         self._generation, self._valid_until_s = generation, float("-inf")
         self._is_due.set()
 
+    @property
+    def is_claimed(self) -> bool:
+        return time.monotonic() < self._valid_until_s
+
     def _renew(self, found: Owner | None, etag: str) -> None:
         began_s, record = time.monotonic(), self._next_record(found)
         if record != found:

@@ -59,6 +59,7 @@ POLL_S = 0.1
 ELECTION_RETRY_S = 5.0  # pause after an attempt that failed
 OBJECTS = b"object/"  # head of the records of all objects
 READERS_S = 1.0  # a reader asks a new publishing node at once
+RENEWAL_S = 2.0  # for the claim, without which the first changes of a term would fail
 NAMES_S = 3.0  # etcd may have died after it has sent the records
 PAGE_OBJECTS = 200  # applied at once
 
@@ -285,6 +286,9 @@ class Leader:
             kv, _ = await self._etcd.get(GENERATION_KEY)
             generation = Generation() if kv.value is None else decode(Generation, kv.key, kv.value)
             self._ownership.begin_term(generation)
+            with trio.move_on_after(RENEWAL_S):
+                while not self._ownership.is_claimed:  # noqa: ASYNC110
+                    await trio.sleep(POLL_S / 5)
         if not self._is_elected():
             return
         if any(self._transfer.objects.below(SPARE)):

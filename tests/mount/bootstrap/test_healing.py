@@ -160,6 +160,7 @@ def write_rules(site):
 
 def test_a_deleted_record_returns_and_nothing_else_changes(site):
     (a,) = site.start("a")
+    assert "no ownership lease" not in a.mount.log()
     before, worker = site.record(), a.mount.worker_pid
     (path := site.store / ".ckptfs-tier/owner").unlink()
     wait_until(lambda: path.exists() and site.record().cluster, "the record", 0.5)
