@@ -143,9 +143,10 @@ class Ownership:
         self._generation, self._valid_until_s = generation, float("-inf")
         self._is_due.set()
 
-    @property
-    def is_claimed(self) -> bool:
-        return time.monotonic() < self._valid_until_s
+    async def claim_in_turn(self) -> None:
+        """Like `claim`, but never beside another renewal or a release."""
+        async with self._writing:
+            await run_in_thread(self.claim, abandon_on_cancel=True)
 
     def _renew(self, found: Owner | None, etag: str) -> None:
         began_s, record = time.monotonic(), self._next_record(found)
@@ -270,8 +271,7 @@ class Ownership:
                 continue
             wait_s, self._is_due = JOB_RENEW_S if self._is_job else RENEW_S, trio.Event()
             try:
-                async with self._writing:
-                    await run_in_thread(self.claim, abandon_on_cancel=True)
+                await self.claim_in_turn()
                 self._failure = None
             except Owned as error:
                 self._valid_until_s = float("-inf")

@@ -286,9 +286,9 @@ class Leader:
             kv, _ = await self._etcd.get(GENERATION_KEY)
             generation = Generation() if kv.value is None else decode(Generation, kv.key, kv.value)
             self._ownership.begin_term(generation)
-            with trio.move_on_after(RENEWAL_S):
-                while not self._ownership.is_claimed:  # noqa: ASYNC110
-                    await trio.sleep(POLL_S / 5)
+            # `Ownership.run` repeats a failure and reports it, but begins only when the node has mounted
+            with trio.move_on_after(RENEWAL_S), contextlib.suppress(CkptfsError):
+                await self._ownership.claim_in_turn()
         if not self._is_elected():
             return
         if any(self._transfer.objects.below(SPARE)):
