@@ -82,3 +82,39 @@ def test_a_copy_of_a_store_gets_a_cluster_of_its_own(site):  # noqa: F811
     save(b, "new", "text")
     assert (sorted(os.listdir(b.path)), os.listdir(a.path)) == (["new", "old"], ["old"])
     assert site.record().id == before
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="an empty directory looks like an emptied store")
+def test_a_node_does_not_claim_the_empty_mountpoint_of_its_store(site):  # noqa: F811
+    (a,) = site.start("a")
+    save(a, "old", "text")
+    umount(a)
+    site.store.rename(site.store.with_name("share"))
+    site.store.mkdir()
+    a.start("--cluster", "auto", "--durable", site.store, status=1)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="a missing record looks like a free store")
+def test_a_new_node_joins_a_cluster_whose_store_was_emptied(site):  # noqa: F811
+    site.start("a")
+    before = site.record().id
+    shutil.rmtree(site.store / ".ckptfs-tier")
+    site.start("b")
+    assert site.record().id == before
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True, reason="the last node releases the store in spite of pending uploads"
+)
+def test_a_pending_upload_keeps_the_claim_after_an_unmount(site):  # noqa: F811
+    (config := site.store.with_name("rules.toml")).write_text(
+        '[[rules]]\npath = "*"\npersist = "every 1h"\n'
+    )
+    (a,) = site.start("a", "--config", config)
+    save(a, "file", "old")
+    (a.path / "file").write_text("new")
+    a.mount.cli("umount", str(a.path), "--no-drain", check=False)
+    assert (site.store / "file").read_text() == "new" or not site.record().released

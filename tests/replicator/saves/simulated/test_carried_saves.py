@@ -1,5 +1,6 @@
 """A cut can upload a later save than the keeper's target. Once that is durable, no failure goes back beyond it."""
 
+import pytest
 import trio
 
 from replicator.saves.review import Reviewer
@@ -10,7 +11,20 @@ from tests.support.virtual.network import STORE
 SIZE = 70_000
 
 
-def test_no_loss_goes_back_beyond_a_durable_save(monkeypatch):
+@pytest.mark.parametrize(
+    "sees_it",
+    [
+        True,
+        pytest.param(
+            False,
+            marks=[
+                pytest.mark.long,
+                pytest.mark.xfail(strict=True, reason="status is ahead of the keeper"),
+            ],
+        ),
+    ],
+)
+def test_no_loss_goes_back_beyond_a_durable_save(sees_it, monkeypatch):
     turn, review = trio.Lock(), Reviewer.review
 
     async def review_in_turn(self, series):
@@ -39,11 +53,16 @@ def test_no_loss_goes_back_beyond_a_durable_save(monkeypatch):
             await save(4)
             await cluster.sleep(20)
             durable = await stored()
-            cluster.network.store_hangs_until_s = trio.current_time() + 6  # and so is its manifest
-        await cluster.sleep(2)
-        writer.cut(STORE)
-        await save(5)
-        await cluster.sleep(20)
+            if sees_it:  # and so is its manifest
+                cluster.network.store_hangs_until_s = trio.current_time() + 6
+            else:
+                writer.cut(STORE)
+                await save(5)
+        if sees_it:
+            await cluster.sleep(2)
+            writer.cut(STORE)
+            await save(5)
+        await cluster.sleep(20 if sees_it else 3)
         for step in range(1, 5):
             await writer.remove(f"run/step_{step}")
         await cluster.sleep(3)
