@@ -428,7 +428,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
             raise ConfigError("new_cluster and join contradict each other: choose one")
         if self.cluster == AUTO and (self.new_cluster or self.join):
             key = "join" if self.join else "new_cluster"
-            raise ConfigError(f"{key} is for a cluster with tokens: remove it, or cluster auto")
+            raise ConfigError(f"{key} is for a cluster with tokens: remove it to use cluster auto")
         if self.tls and self.insecure_loopback:
             raise ConfigError("tls and insecure_loopback contradict each other: choose one")
         paths = [(number, rule.path) for number, rule in enumerate(self.rules, 1)]
