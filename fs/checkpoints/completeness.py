@@ -85,17 +85,18 @@ def is_final_marker(name: str) -> bool:
     return FINAL_MARKERS.fullmatch(name) is not None
 
 
-def has_final_marker(keys: Iterable[str]) -> bool:
+def has_final_marker(keys: Iterable[str], *, knows_ranks: bool = False) -> bool:
     """Returns whether one checkpoint's files include a marker that ends the whole save.
 
     step_5/model/.metadata is none, because step_5/optimizer may follow.
+    *knows_ranks*: the caller has the record of writers, and so notices a late rank.
     """
     directories = _by_directory(keys)
     top = posixpath.commonpath(list(directories) or [""])
     names = directories.get(top, [])
     marker = _find(FINAL_MARKERS.pattern, names)
     # the Trainer's first rank does not wait for the files of the others
-    if not marker or _find(_RANK_STATE.pattern, names):
+    if not marker or (not knows_ranks and _find(_RANK_STATE.pattern, names)):
         return False
     group = recognise(posixpath.join(top, marker))
     return group is None or (group.entry == top and group.directory == posixpath.dirname(top))

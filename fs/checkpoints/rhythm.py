@@ -180,8 +180,11 @@ class Rhythm:
         """Returns until when more files may follow, if there is no earlier save to compare with."""
         return self._beats[0].last_s + self._patience_s() if self.saves == 1 else -math.inf
 
-    def unfinished_until_s(self) -> float:
-        """Returns until when the files that earlier saves had may still come."""
+    def unfinished_until_s(self, *, is_whole: bool = False) -> float:
+        """Returns until when the files that earlier saves had may still come.
+
+        *is_whole*: the last save lacks none, so only the beginning of the next one counts.
+        """
         if not self._beats:
             return -math.inf
         *earlier, beat = self._beats
@@ -191,6 +194,7 @@ class Rhythm:
             if beat.leads_s.get(role, math.inf) < MAX_TAIL_S
             or all(role in one.leads_s for one in (beat, *earlier[-1:]))
         ]
+        earlier = [] if is_whole else earlier
         if earlier and beat.count < min(one.count for one in earlier):
             is_usual = len(earlier) > 1 and earlier[0].count == earlier[1].count
             is_usual &= all(beat.names.keys() <= one.names.keys() for one in earlier)

@@ -21,19 +21,28 @@ class Wholeness(enum.Enum):
     RUNNING = enum.auto()  # it lacks a file that may still come
     WHOLE = enum.auto()
     BROKEN = enum.auto()  # it lacks a file, and its job has died
-    UNSURE = enum.auto()  # nothing declares its end, or its job may have meant it so
+    UNSURE = enum.auto()  # it has no precedent, or its job may have meant it so
+
+
+class Evidence(enum.StrEnum):
+    NONE = "none"
+    CERTAIN = "certain"
+    DECLARED = "declared"
+    GUESSED = "guessed"
 
 
 class SaveVerdict(NamedTuple):
-    """The answer about a declared save (replicator.saves.recovery_rules.verdicts).
+    """The answer about a save (replicator.saves.recovery_rules.verdicts).
 
-    *key*: the file that it lacks. That is like the file of a rank if *is_of_rank*, and else the one that ends saves.
+    *key*: the file that is damaged or missing. A whole or unsure save has one only if it is in doubt.
+    *is_of_rank*: the save has the file that ends it, and *key* is like the file of a late rank.
     """
 
     state: Wholeness = Wholeness.UNSURE
     reason: str = ""
     key: str = ""
     is_of_rank: bool = False
+    evidence: Evidence = Evidence.NONE
 
     @property
     def is_unfinished(self) -> bool:

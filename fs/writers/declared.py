@@ -376,6 +376,8 @@ class _Periods:
             weights = self._weights(writes)[-1:]
             self._usual.update(write.role for write in weights)
             is_numbered = any(self._label(write.key) for write in weights)
+            if is_numbered and self._ended_by is EndedBy.MARKER:
+                writes = self._without_exports(writes, self._label(weights[0].key))
             for write in writes:
                 if write.kind not in (Kind.FILE, Kind.LINK) or write.is_by_product:
                     continue
@@ -384,6 +386,13 @@ class _Periods:
                 is_of_slot = not is_numbered and (is_apart or write.role in self._large_roles)
                 if is_of_slot or self._label(write.key) or write.role in regular:
                     self._usual.add(write.role)
+
+    def _without_exports(self, writes: list[Write], label: str) -> list[Write]:
+        """Drops a new policy_4.pt that comes well before step_4/. `latest` ends only the checkpoint that it names."""
+        until_ns = min(one.began_ns for one in writes if self._label(one.key) == label) - SKEW_NS
+        new = (one for one in self._weights(writes) if one.replaced_ns is None and "#" in one.role)
+        exports = {one for one in new if one.ended_ns < until_ns}
+        return [write for write in writes if write not in exports]
 
     def _since_training(self, writes: list[Write], busy_ns: int) -> list[Write]:
         """Returns the changes after the longest pause that comes before the last weights and their checkpoint."""

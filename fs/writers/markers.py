@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, is_final_marker, role_of
 from fs.checkpoints.kinds import LOG, kind_of
-from fs.checkpoints.vocabulary import is_tracker
+from fs.checkpoints.vocabulary import is_optimizer, is_tracker
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write
 
 
@@ -49,8 +49,9 @@ def marker_of(
             weights = file
         elif weights is not None and _is_named_like_one(file, weights, by_label, group_of):
             votes[Marker.of(file.key)] += 1 if _is_last(file, weights, following, group_of) else -1
-    # A job may set `latest` only in some of its saves.
-    least = max(1, len(by_label.keys() - {""}) // 2)
+    # A job may set `latest` only in some of its saves. Its exports are another series.
+    groups = filter(None, (group_of(keys[0]) for keys in by_label.values()))
+    least = max([2, *Counter(group.series for group in groups).values()]) // 2
     return next((marker for marker, count in votes.most_common(1) if count >= least), None)
 
 
@@ -64,7 +65,9 @@ def _is_named_like_one(
     label = _label(file, group_of)
     if is_tracker(file.key):
         return bool(_label(weights, group_of)) and not label
-    return is_final_marker(posixpath.basename(file.key)) and has_final_marker(by_label[label])
+    return is_final_marker(posixpath.basename(file.key)) and has_final_marker(
+        by_label[label], knows_ranks=True
+    )
 
 
 def _is_last(
@@ -75,7 +78,11 @@ def _is_last(
         return True
     pause_ns = other.began_ns - marker.ended_ns
     if not (label := _label(other, group_of)):
-        return pause_ns > SECOND_NS  # else state.json follows `latest`
+        # A copy such as last/model.pt is no part of the save. state.json or optim.pt after `latest` is one.
+        is_copy = any(map(is_tracker, other.key.split("/")[-2:])) or not is_optimizer(other.key)
+        return pause_ns > SECOND_NS or (
+            is_copy and other.is_data and bool(_label(weights, group_of))
+        )
     if label == _label(weights, group_of):
         return other.replaced_ns is not None  # else step_5/extra.pt follows it
     # A job may set `latest` before it writes that save.

@@ -5,10 +5,10 @@ Invariant: the record of writers decides. The names answer only where it is sile
 
 from __future__ import annotations
 
-from fs.checkpoints.completeness import covers
+from fs.checkpoints.completeness import is_final_marker
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import SavedFile
-from fs.checkpoints.save import SAME_WRITE_NS, Save, SaveVerdict, Wholeness
+from fs.checkpoints.save import SAME_WRITE_NS, Evidence, Save, SaveVerdict, Wholeness
 from fs.writers.bursts import Burst, EndedBy
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.commit_files import CommitFiles
@@ -42,7 +42,7 @@ class DeclaredSaves:
             commit = self._book.grouping.policy.commit_for(file.key for file in weights)
             verdict = SaveVerdict()
             is_undecided = bool(weights) and not (save.is_complete or save.listing.writing)
-            if is_undecided and (commit or _may_be_unfinished(series, save)):
+            if is_undecided and (commit or _may_have_marker(series, save)):
                 if not is_current:  # the record arrives apart from the names, and may lag
                     await self._site.catch_up_writers()
                     is_current = True
@@ -62,6 +62,8 @@ class DeclaredSaves:
             if (found := await self._last_saves.judge(series, job, newest)) is None:
                 continue
             record, verdict = found
+            if verdict.evidence is not Evidence.DECLARED:
+                break  # the keeper reads the files, and has the habits of all jobs of the series
             is_whole = verdict.state is Wholeness.WHOLE
             if is_whole and (key := self._open(record) or self._unlisted(series, save, record)):
                 return SaveVerdict(Wholeness.RUNNING, key=key, is_of_rank=True)
@@ -95,11 +97,7 @@ def _has_marker(save: Save) -> bool:
     return bool(save.pointers or save.markers())
 
 
-def _may_be_unfinished(series: KeptSeries, save: Save) -> bool:
-    """Returns whether the names could pass off a part of a declared save. Any other needs no look at the record."""
-    if (before := series.history.predecessor_of(save)) is None:
-        return False
-    if _has_marker(save):
-        return not covers(save.shape, before.shape)  # it may lack a rank
-    # `latest` names actor/, and ends critic/ too.
-    return bool(series.trackers) and not _has_marker(before)
+def _may_have_marker(series: KeptSeries, save: Save) -> bool:
+    """Returns whether any name may declare the end of a save. `latest` names actor/, and ends critic/ too."""
+    names = (key.rpartition("/")[2] for key in save.listing.files)
+    return bool(series.trackers) or any(map(is_final_marker, names))

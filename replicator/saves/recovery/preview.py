@@ -18,6 +18,7 @@ from fs.checkpoints.records import (
     SeriesRecord,
     replace,
 )
+from fs.checkpoints.save import Evidence
 from fs.checkpoints.saves import SaveHistory
 from fs.metadata.paths import paths_above
 from fs.writers.writes import NODE_LOST, Writer
@@ -28,7 +29,7 @@ from replicator.saves.recovery.new_mount import plan_together
 from replicator.saves.recovery.recovering import Recoverer
 from replicator.saves.recovery_rules.comparison import ComparedSave
 from replicator.saves.recovery_rules.jobs import WritingJob, job_of
-from replicator.saves.recovery_rules.last_save import Decision, Evidence
+from replicator.saves.recovery_rules.last_save import Decision
 from replicator.saves.recovery_rules.undo import UndoRefusal
 from replicator.saves.review import Reviewer
 from replicator.saves.site import Names, Site, StoreSide

@@ -16,10 +16,11 @@ from fs.checkpoints.aside import is_aside
 from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.records import RefusalReport, SavedFile
+from fs.checkpoints.save import Evidence
 from fs.metadata.paths import directory_of
 from fs.writers.writes import WriterId
 from replicator.saves.book import KeptSeries, SeriesBook
-from replicator.saves.recovery_rules.last_save import Decision, Evidence
+from replicator.saves.recovery_rules.last_save import Decision
 from replicator.saves.recovery_rules.undo import UndoRefusal
 from replicator.saves.site import Names
 

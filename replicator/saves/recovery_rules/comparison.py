@@ -1,6 +1,6 @@
 """Compares a save with its precedents: earlier saves with the same names, numbers ignored. Pure.
 
-These are the terms of the rules in replicator.saves.recovery_rules.last_save.
+These are the terms of the rules in replicator.saves.recovery_rules.verdicts.
 
 Invariants:
 - A precedent is a save that the job has written or loaded.
@@ -88,6 +88,13 @@ class Facts(NamedTuple):
     numbered_keys: Collection[str] = ()
     node_lost_ns: int = 0
     commit: str = ""
+
+
+class LateRank(NamedTuple):
+    """*key*: a file of an earlier save, like the one that the *process* owes."""
+
+    process: Writer
+    key: str
 
 
 class ComparedSave:
@@ -289,16 +296,51 @@ class ComparedSave:
         is_short = is_last and file.size < usual_size and file.key.endswith(".json")
         return FileVerdict(verdict.problem, verdict.is_proof or is_short)
 
+    def how_torn(self, file: Write) -> str:
+        """Completes "the process ended ..." if a file is torn; otherwise returns ""."""
+        verdict = self.verdict_of(file)
+        is_open = file.is_open and file.key not in self.save.ends
+        if is_open and self.first_end.has_died and not verdict.is_whole:
+            # The job was killed inside optim.pt. It may also have forgotten to close a whole file long ago.
+            is_short = not covers([file.size], [self.usual_size(file) or 1])
+            if is_short or self.has_ended_in_time:
+                return f"while {file.key} was open"
+        if verdict.is_proof:
+            # An exception has closed half of optim.pt.
+            return f"and left {file.key} unfinished: {verdict.problem}"
+        return ""
+
+    def is_finished_work(self, file: Write) -> bool:
+        """Returns whether a file is shard_4.bin or preds_5.npz, so that the files before it stay without it."""
+        is_output = file.is_data and self.is_output(file.key) and not self.missing
+        is_shard = self.is_data and self.save.is_committed is None
+        return is_shard or (is_output and self.save.is_committed is not False)
+
+    def is_beside(self, file: Write) -> bool:
+        """Returns whether the save needs no such file: a result, best.pt, or an export after meta.json."""
+        save = self.save
+        if self.is_finished_work(file) or file.role in save.after_commit:
+            return True
+        if file in self.facts.lost or not self.job.is_best(file.key) or not self.precedents:
+            return False
+        # The job must have finished its save, and only then written best.pt.
+        own = [one for one in save.files.values() if not self.job.is_best(one.key)]
+        if not own or save.is_committed is False or self.missing or any(map(self.how_torn, own)):
+            return False
+        return bool(save.ending) or not self.lacks_distant_file
+
     def usual_size(self, file: Write) -> int:
         return min(self.usual.get(file.role, {}).values(), default=0)
 
     def _may_be_empty(self, file: Write) -> bool:
         """Returns whether a marker confirms a file. DCP leaves an empty shard for a rank without tensors."""
-        directory, name = posixpath.split(file.key)
-        indexes = (".metadata", own) if (own := rank_metadata_of(name)) else ()
-        is_indexed = any(posixpath.join(directory, index) in self.sizes for index in indexes)
         has_commit = self.save.ended_by is EndedBy.COMMIT and bool(self.save.ends)
-        return is_indexed or has_commit or has_final_marker(self.sizes)
+        return self._is_indexed(file.key) or has_commit or has_final_marker(self.sizes)
+
+    def _is_indexed(self, key: str) -> bool:
+        directory, name = posixpath.split(key)
+        indexes = (".metadata", own) if (own := rank_metadata_of(name)) else ()
+        return any(posixpath.join(directory, index) in self.sizes for index in indexes)
 
     # the end of a save
 
@@ -317,10 +359,29 @@ class ComparedSave:
             return key if key in self.earlier[-1].ends else ""
         sizes = self.precedents[-1].sizes
         if FINAL_MARKERS.fullmatch(posixpath.basename(key)):
-            return key if has_final_marker(sizes) else ""
+            return key if has_final_marker(sizes, knows_ranks=True) else ""
         # last.pt holds weights, and only a link of that name is a tracker.
         holds_weights = sizes[key] and self.is_large(key)
         return key if is_tracker(key) and self.checkpoints_of(sizes) and not holds_weights else ""
+
+    @functools.cached_property
+    def end(self) -> str:
+        """The file that declares the end of such a save, or "" if none does."""
+        save = self.save
+        if save.ended_by is EndedBy.COMMIT:
+            return self.facts.commit
+        if save.ended_by is EndedBy.MARKER and (save.ends or not self.precedents):
+            return self.marker or max(
+                (key for one in self.job.saves for key in one.ends), default=""
+            )
+        return self.marker
+
+    @property
+    def has_end(self) -> bool:
+        if self.save.is_committed or self.save.ended_by is EndedBy.COMMIT:
+            return bool(self.save.ends)
+        # A process without a record may have written the marker.
+        return bool(self.marker) and not self.lacks(self.marker)
 
     @functools.cached_property
     def has_ended_in_time(self) -> bool:
@@ -365,6 +426,39 @@ class ComparedSave:
         return self.save.ended_ns + pause_ns <= self.facts.accepted_ns and not is_after_death
 
     # ranks
+
+    @functools.cached_property
+    def late_rank(self) -> LateRank | None:
+        """A process that owes a file which it has written in each save of this job."""
+        if not (self.earlier and self.unindexed_lacks):
+            return None
+        short = set(map(role_in_job, self.unindexed_lacks))
+        *older, due = (
+            {
+                (one.writer, one.role): one.key
+                for one in save.files.values()
+                if one not in save.followers
+            }
+            for save in self._alike
+        )
+        due = {
+            pair: due[pair]
+            for pair in due
+            if pair[1] in short and all(pair in one for one in older)
+        }
+        written = {(one.writer, one.role) for one in self.save.writes if one.kind is Kind.FILE}
+        savers, roles = {writer for writer, _ in written}, {role for _, role in written}
+        skipped = {role for writer, role in due if writer in savers} - roles
+        processes = {one.id: one for one in (*self.job.writers, *self.job.neighbours)}
+        for (writer, role), key in due.items():
+            if (process := processes.get(writer)) is None or (writer, role) in written:
+                continue
+            has_finished = process.has_ended_well and process.ended_ns < self.save.began_ns
+            # A second process may write replay.pkl only at times.
+            is_needed = role in roles or (role not in skipped and is_named_like_state(key))
+            if is_needed and not (has_finished or self.has_left(process)):
+                return LateRank(process, key)
+        return None
 
     @property
     def is_in_step(self) -> bool:
@@ -449,13 +543,17 @@ class ComparedSave:
         return sorted(keys, key=lambda key: not self.is_large(key))
 
     @functools.cached_property
-    def short_roles(self) -> set[str]:
-        """The roles of which it has less than its precedents, whoever has written those, without by-products."""
+    def unindexed_lacks(self) -> list[str]:
+        """Like `missing`, whoever has written the precedents. The .metadata of DCP shows that no shard is missing."""
         earlier = [shape_of(_by_role(precedent.sizes)) for precedent in self.precedents]
-        keys = {
-            role: max(self.usual[role]) for role in missing_roles(shape_of(self.present), earlier)
-        }
-        return {role for role, key in keys.items() if not self._is_by_product(key)}
+        keys = []
+        for role in missing_roles(shape_of(self.present), earlier):
+            key = max(self.usual[role])
+            if not (
+                self._is_by_product(key) or any(map(self._is_indexed, self.present.get(role, ())))
+            ):
+                keys.append(key)
+        return keys
 
     def _is_by_product(self, key: str) -> bool:
         return self.job.is_best(key) or self.is_output(key)

@@ -16,11 +16,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from fs.checkpoints.learning import without_part
+from fs.checkpoints.save import Evidence
 from fs.checkpoints.vocabulary import is_result, is_tracker
 from fs.writers.bursts import MIN_PAUSE_NS, Burst, under_final_names
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS
-from replicator.saves.recovery_rules.last_save import Decision, Evidence
+from replicator.saves.recovery_rules.last_save import Decision
 from replicator.saves.recovery_rules.mixtures import are_parts
 
 

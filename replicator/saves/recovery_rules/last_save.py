@@ -1,6 +1,4 @@
-"""Decides whether the last save of a job that has ended is undone. Pure.
-
-There are three kinds of evidence, and the stronger one wins: certain, declared, guessed (docs/internals/recovery.md).
+"""Turns the verdict on the last save of a job that has ended into the changes to undo. Pure.
 
 Invariants:
 - Every decision, also "no", has a reason. The log, `ckptfs status` and `ckptfs whatif` print it.
@@ -10,29 +8,20 @@ Invariants:
 
 from __future__ import annotations
 
-import enum
 import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.save import Wholeness
+from fs.checkpoints.save import Evidence, Wholeness
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.checkpoints.vocabulary import is_result, is_tracker
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS, ComparedSave, Facts
 from replicator.saves.recovery_rules.jobs import WritingJob
-from replicator.saves.recovery_rules.verdicts import judge_save, late_rank
-
-
-class Evidence(enum.StrEnum):
-    NONE = "none"
-    CERTAIN = "certain"
-    DECLARED = "declared"
-    GUESSED = "guessed"
+from replicator.saves.recovery_rules.verdicts import damage_of, judge_save
 
 
 class Decision(NamedTuple):
@@ -96,43 +85,40 @@ def running_saves(job: WritingJob) -> list[Burst]:
 
 
 def _decide(case: ComparedSave) -> Decision:
-    if case.is_evaluation:
-        return _keep(case, Evidence.NONE, "the process only adds to a checkpoint that it has read")
-    return _by_certain_evidence(case) or _by_declaration(case) or _by_guess(case)
+    verdict, job, save = judge_save(case), case.job, case.save
+    decision = Decision(job, save, verdict.evidence, verdict.reason, key=verdict.key)
+    if verdict.evidence is Evidence.CERTAIN:
+        return _after_damage(case, save.files[verdict.key])
+    for file in () if case.is_evaluation else save.files.values():
+        if damage_of(case, file) and (alone := _after_damage(case, file)).writes:
+            # best.pt, or an export after meta.json, is damaged. It takes no save along.
+            return alone
+    if not verdict.is_unfinished:
+        is_whole = verdict.state is Wholeness.WHOLE
+        return decision._replace(is_complete=is_whole, is_doubt=bool(verdict.key) and not is_whole)
+    late = case.late_rank if verdict.is_of_rank else None
+    if late and not late.process.ended_ns and case.first_end.status != NODE_LOST:
+        # That rank may still write its file.
+        job = job._replace(awaited=[*job.awaited, late.process])
+    is_named = late or verdict.evidence is Evidence.GUESSED
+    return decision._replace(job=job, writes=_whole_save(case), key=verdict.key if is_named else "")
 
 
-# certain: a file is lost or torn
-
-
-def _by_certain_evidence(case: ComparedSave) -> Decision | None:
-    # Damaged weights decide before damaged results, which take no save along.
-    files = sorted(case.save.files.values(), key=lambda file: is_result(file.key))
-    lost = [file for file in files if file in case.facts.lost]
-    for file in lost:
-        if writes := _damaged_with(case, file):
-            # All nodes that had step_5/model.pt are lost.
-            reason = f"no copy of {file.key} is left"
-            decision = Decision(case.job, case.save, Evidence.CERTAIN, reason, writes, file.key)
-            return decision._replace(is_loss=True, is_first=_is_first_attempt(case))
-    for file in files:
-        if (
-            file not in case.facts.lost
-            and file.role in case.known_roles
-            and (text := _how_torn(case, file))
-        ):
-            decision = _undo(case, Evidence.CERTAIN, file.key, text)
-            return decision._replace(writes=_damaged_with(case, file))
-    if lost and not case.has_precedent:
-        reason = f"no copy of {lost[0].key} is left, and the job has no earlier save like it"
-        return _keep(case, Evidence.CERTAIN, reason)
-    return None
+def _after_damage(case: ComparedSave, file: Write) -> Decision:
+    writes, reason = _damaged_with(case, file), damage_of(case, file)
+    decision = Decision(case.job, case.save, Evidence.CERTAIN, reason, writes, file.key)
+    if file not in case.facts.lost:
+        return decision
+    if not writes:
+        return decision._replace(reason=f"{reason}, and the job has no earlier save like it")
+    return decision._replace(is_loss=True, is_first=_is_first_attempt(case))
 
 
 def _by_torn_new_name(case: ComparedSave) -> Decision | None:
     """Undoes step_4_interrupted.pt, which the job would prefer to step_3.pt. The save before it stays."""
     job, facts = case.job, case.facts
     for file in () if case.is_evaluation else job.last_weights:
-        checkpoint, text = case.checkpoints_of([file.key]), _how_torn(case, file)
+        checkpoint, text = case.checkpoints_of([file.key]), case.how_torn(file)
         # Rows that the job has flushed to tokens.bin are finished work, although that file is open.
         is_torn = text and (checkpoint or case.verdict_of(file).is_proof)
         if not is_torn or file.role in case.known_roles or file.replaced_ns is not None:
@@ -164,35 +150,14 @@ def _has_loaded_beside(job: WritingJob, file: Write) -> bool:
     return posixpath.dirname(file.key) in map(posixpath.dirname, job.loaded)
 
 
-def _how_torn(case: ComparedSave, file: Write) -> str:
-    """Completes "the process ended ..." if a file is torn; otherwise returns ""."""
-    verdict = case.verdict_of(file)
-    is_open = file.is_open and file.key not in case.save.ends
-    if is_open and case.first_end.has_died and not verdict.is_whole:
-        # The job was killed inside optim.pt. It may also have forgotten to close a whole file long ago.
-        is_short = not covers([file.size], [case.usual_size(file) or 1])
-        if is_short or case.has_ended_in_time:
-            return f"while {file.key} was open"
-    if verdict.is_proof:
-        # An exception has closed half of optim.pt.
-        return f"and left {file.key} unfinished: {verdict.problem}"
-    return ""
-
-
 def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     """Returns the changes that are undone because of a lost or torn file."""
     save, is_lost = case.save, file in case.facts.lost
-    is_shard = case.is_data and save.is_committed is None
-    is_output = file.is_data and case.is_output(file.key) and not case.missing
-    if is_shard or (is_output and save.is_committed is not False):
-        # shard_4.bin or preds_5.npz is torn, and the files before it are finished work.
-        # A lost one stays and gives EIO, because nobody would miss it.
-        return [] if is_lost else [file]
-    if not is_lost and case.job.is_best(file.key) and _is_whole_without_best(case):
-        return [write for write in save.writes if case.job.is_best(write.key)]
-    if file.role in save.after_commit:
-        # The job writes export.pt after meta.json, so the save is complete without it.
-        return [file]
+    if case.is_beside(file):
+        if not is_lost and case.job.is_best(file.key):
+            return [write for write in save.writes if case.job.is_best(write.key)]
+        # A lost shard_4.bin stays and gives EIO, because nobody would miss it.
+        return [] if is_lost and case.is_finished_work(file) else [file]
     if is_lost and _is_first_attempt(case):
         return _since_loss(case)
     if not (case.has_precedent or is_lost) and file.replaced_ns is not None:
@@ -205,17 +170,6 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         markers = [one for one in save.files.values() if one.began_ns >= ended_ns and not one.size]
         return lost + markers if lost and markers else []
     return list(dict.fromkeys([*_whole_save(case), file]))
-
-
-def _is_whole_without_best(case: ComparedSave) -> bool:
-    """Returns whether the job has finished its save, and only then written best.pt."""
-    save = case.save
-    own = [file for file in save.files.values() if not case.job.is_best(file.key)]
-    if not own or not case.precedents:
-        return False
-    if save.is_committed is False or case.missing or any(_how_torn(case, one) for one in own):
-        return False
-    return bool(save.ending) or not case.lacks_distant_file
 
 
 def _is_first_attempt(case: ComparedSave) -> bool:
@@ -280,95 +234,6 @@ def _since_loss(case: ComparedSave) -> list[Write]:
     return list(filter(is_undone, dict.fromkeys(writes)))
 
 
-# declared: a file ends each save
-
-
-def _by_declaration(case: ComparedSave) -> Decision | None:
-    verdict, job = judge_save(case), case.job
-    if verdict.state is Wholeness.WHOLE:
-        return _complete(case, Evidence.DECLARED, verdict.reason)
-    if verdict.state is Wholeness.UNSURE:
-        return _keep(case, Evidence.DECLARED, verdict.reason) if verdict.reason else None
-    late = late_rank(case) if verdict.is_of_rank else None
-    if late and late.process and not late.process.ended_ns and case.first_end.status != NODE_LOST:
-        # A rank that has only loaded so far may still write its file.
-        job = job._replace(awaited=[*job.awaited, late.process])
-    key = late.key if late else ""
-    return Decision(job, case.save, Evidence.DECLARED, verdict.reason, _whole_save(case), key)
-
-
-# guessed: the save lacks a usual file
-
-
-def _by_guess(case: ComparedSave) -> Decision:
-    if not case.precedents or case.is_data:
-        return _keep(case, Evidence.NONE, "the job has no earlier save like this one")
-    if not case.missing:
-        return _complete(case, Evidence.GUESSED, "the save has all its usual files")
-    if case.first_end.has_ended_well:
-        return _keep(case, Evidence.GUESSED, "the job has ended well")
-    if case.is_accepted:
-        return _keep(case, Evidence.GUESSED, "`ckptfs wait` has confirmed the save")
-    for key in case.missing:
-        if not _doubt_about(case, key):
-            return _undo(
-                case, Evidence.GUESSED, key, f"before it had written {case.next_name(key)}"
-            )
-    key = case.missing[0]
-    reason = f"the save lacks {case.next_name(key)}, but {_doubt_about(case, key)}; {_remedy(case)}"
-    return _keep(case, Evidence.GUESSED, reason)._replace(key=key, is_doubt=True)
-
-
-def _doubt_about(case: ComparedSave, key: str) -> str:
-    """Returns why a job may have left out a file on purpose, or ""."""
-    if not case.first_end.has_died:
-        return "the exit status of the job is unknown"
-    if case.is_edit:
-        # A notebook has written model.pt and optim.pt once, and now a smaller model.pt.
-        return "the job has saved in another way than before"
-    if not case.is_in_step:
-        return "its writers do not save in step"
-    if case.is_of_missing_rank(key):
-        # The other ranks wait for rank_3.pt for long.
-        return ""
-    if not case.has_ended_in_time or case.may_be_final:
-        return "the job has outlived the usual time of a save"
-    if case.follows_other_work(key):
-        # step_5/fid_stats.npz comes after a validation.
-        return "that file comes only after other work"
-    if not case.first_end.has_died_suddenly and (case.exports or not case.is_large(key)):
-        # A handler of SIGTERM saves last.pt and final.pt, or last.pt without history.json.
-        return "the job had the time to end in order"
-    return ""
-
-
-def _remedy(case: ComparedSave) -> str:
-    if case.facts.commit:
-        return f"to settle this, end each save with {case.facts.commit}, as `commit` says"
-    if case.marker:
-        return "unless it is a final model, move it away before you resume"
-    name = posixpath.basename(role_in_job(case.last_file).partition(" ")[0]).replace("#", "*")
-    if name and not case.is_large(case.last_file):
-        return f'if {name} ends each save, `commit = "{name}"` in a rule settles this'
-    return 'to settle this, end each save with a file done.json, and set `commit = "done.json"` in a rule'
-
-
-# answers
-
-
-def _keep(case: ComparedSave, evidence: Evidence, reason: str) -> Decision:
-    return Decision(case.job, case.save, evidence, reason)
-
-
-def _complete(case: ComparedSave, evidence: Evidence, reason: str) -> Decision:
-    return Decision(case.job, case.save, evidence, reason, is_complete=True)
-
-
-def _undo(case: ComparedSave, evidence: Evidence, key: str, text: str) -> Decision:
-    reason = f"{case.first_end.describe_end()} {text}"
-    return Decision(case.job, case.save, evidence, reason, _whole_save(case), key)
-
-
 def _whole_save(case: ComparedSave) -> list[Write]:
     """Returns the changes of a save and of its successors, without exports."""
     save, writes = case.save, []
@@ -420,7 +285,7 @@ def _without_finished(case: ComparedSave, writes: list[Write]) -> list[Write]:
         one in groups
         and not (one.role in save.large_roles and groups[one].series in series)
         and one.ended_ns < began_ns - SECOND_NS
-        and not (one.is_open or one in case.facts.lost or _how_torn(case, one))
+        and not (one.is_open or one in case.facts.lost or case.how_torn(one))
         for one in before
     )
     if is_whole and save.is_committed is not False:
@@ -435,4 +300,4 @@ def _is_torn_export(case: ComparedSave, write: Write) -> bool:
     """Returns whether a new file of weights was begun inside a save, and is not finished either."""
     is_inside = write.replaced_ns is None and write.began_ns >= case.save.began_ns
     is_new = write.role not in case.known_roles
-    return is_inside and is_new and bool(_how_torn(case, write))
+    return is_inside and is_new and bool(case.how_torn(write))

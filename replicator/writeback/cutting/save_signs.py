@@ -11,14 +11,13 @@ from collections.abc import Iterator
 import trio
 
 from fs.checkpoints.completeness import role_of
-from fs.checkpoints.kinds import BESIDE_SAVES, SMALL_BYTES, kind_of
+from fs.checkpoints.kinds import SMALL_BYTES
 from fs.checkpoints.names import Group, is_staged
 from fs.checkpoints.records import OpenWriter
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
 from fs.metadata.paths import directory_of
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import is_commit
-from fs.writers.writes import Writer, role_in_job
 from replicator.saves.book import KeptSeries
 from replicator.writeback.context import TransferContext
 from replicator.writeback.planning.differences import Difference, Differences
@@ -29,8 +28,6 @@ SHORT_S = 2.0  # a small file is closed by then
 DEATH_S = 5.0  # for a recovery to begin
 FIRST_S = 5.0  # a first save that goes on during its upload gets another cut
 SCRIPT_S = 15.0  # for a script to start its next command
-ONE_SAVE_NS = 60 * 10**9
-START_NS = 30 * 10**9  # between the ranks of a job
 
 
 class SaveSigns:
@@ -141,30 +138,23 @@ class SaveSigns:
         )
         is_first = has_resumed and any(write.is_data for one in authors for write in one.writes)
         if not (is_first or self._has_started_over()):  # else it may differ from the job before
-            yield rhythm.unfinished_until_s()
+            yield rhythm.unfinished_until_s(is_whole=self._has_declared_save())
         for one in self.flawed:
             if one.history.changed_ns > one.record.accepted_ns:
                 wait_s = self._settle_s if _lacks_much(one, may_have_fewer=is_first) else SHORT_S
                 yield time_of(one.history.changed_ns) + wait_s
-        ranks = [*authors, *self._started_with(authors[0])] if has_resumed else []
-        if _has_loaded_more(ranks, self._transfer):
-            if is_first:
-                yield rhythm.weights_s + self._settle_s
-            elif replaced := [one.since_ns for one in self._pending if one.old and one.new]:
-                yield time_of(max(replaced)) + self._settle_s
+
+    def _has_declared_save(self) -> bool:
+        """Returns whether the weights of a save wait that the keeper knows to be whole by its declaration."""
+        saves = (
+            save for one in self.series for save in one.history.saves[-1:] if save.is_committed
+        )
+        keys = {found.key for found in self._pending if found.has_new_contents}
+        return any(not keys.isdisjoint(save.written) for save in saves)
 
     def _has_started_over(self) -> bool:
         """Returns whether a user has removed the run, and this is the first save of a new one."""
         return any(one.removed and not one.record.checkpoints() for one in self.series)
-
-    def _started_with(self, first: Writer) -> Iterator[Writer]:
-        """Yields the processes that may be the ranks of a job that has resumed."""
-        writers, unit_of = self._book.writers, self._differences.unit_of
-        for writer in filter(None, map(writers.get, writers.ids())):
-            is_near = abs(writer.born_ns - first.born_ns) < START_NS
-            only_reads = not writer.writes and writer.id != first.parent  # as an evaluator does
-            if is_near and not only_reads and self.unit in map(unit_of, writer.loaded):
-                yield writer
 
     def _is_committed(self) -> bool:
         """Returns whether the last change is a `commit` above all checkpoints of the unit."""
@@ -239,17 +229,6 @@ def _lacks_much(series: KeptSeries, *, may_have_fewer: bool) -> bool:
     if may_have_fewer:
         return not {*map(role_of, save.written)} >= {role_of(file.key) for file in before.data()}
     return history.is_fixed or len(save.data()) < len(before.data())
-
-
-def _has_loaded_more(ranks: list[Writer], transfer: TransferContext) -> bool:
-    """Returns whether a job that has resumed has not yet saved all that it has loaded."""
-    written = {write.role for rank in ranks for write in rank.writes}
-    reads = [read for rank in ranks if not rank.ended_ns for read in rank.reads]
-    # a frozen base.pt is older than the checkpoint
-    saved_ns = max((read.mtime_ns for read in reads), default=0) - ONE_SAVE_NS
-    recent = (read.key for read in reads if read.mtime_ns > saved_ns)
-    unsaved = (key for key in recent if role_in_job(key) not in written)
-    return any(kind_of(key, use=use_at(transfer, key)) not in BESIDE_SAVES for key in unsaved)
 
 
 def _may_begin_save(found: Difference) -> bool:

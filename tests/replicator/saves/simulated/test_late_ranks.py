@@ -87,10 +87,10 @@ def cases(*columns, default):
 
 
 @pytest.mark.parametrize(
-    ("layout", "resumes_with", "end"),
-    cases(LAYOUTS, (0, 3), ENDS, default=[("tracker", 0, "lost"), ("fixed commit", 3, "alone")]),
+    ("layout", "end"),
+    cases(LAYOUTS, ENDS, default=[("tracker", "lost"), ("fixed commit", "alone")]),
 )
-def test_a_save_without_a_rank_is_not_safe_and_is_undone(layout, resumes_with, end):
+def test_a_save_without_a_rank_is_not_safe_and_is_undone(layout, end):
     nodes, words = ENDS[end]
 
     async def story(job):
@@ -105,17 +105,36 @@ def test_a_save_without_a_rank_is_not_safe_and_is_undone(layout, resumes_with, e
         assert await tree_of(job.nodes[0]) == job.wanted
         assert job.is_declared_in_store(3) and not job.is_declared_in_store()
 
-    play(story, layout, nodes, resumes_with)
+    play(story, layout, nodes)
+
+
+@pytest.mark.parametrize(
+    ("layout", "end"),
+    cases(LAYOUTS, ENDS, default=[("tracker", "alone"), ("directories", "alone")]),
+)
+def test_a_smaller_first_save_stays_and_is_not_called_safe(layout, end):
+    """Three ranks have loaded, and two save. The third may be late, or may never save."""
+    nodes, words = ENDS[end]
+
+    async def story(job):
+        await job.save_without_last_rank()
+        await job.play("3s |")
+        assert job.is_declared_in_store()
+        await job.play("70s")
+        await job.play(f"{words} 9s")
+        assert await tree_of(job.nodes[0]) == job.wanted
+
+    play(story, layout, nodes, resumes_with=3)
 
 
 @pytest.mark.parametrize("layout", mostly_long(["tracker", "fixed commit"], "tracker"))
-def test_a_rank_is_late_although_another_has_loaded_its_shard(layout):
+def test_a_shard_that_was_loaded_is_not_owed(layout):
     async def story(job):
         loads = " ".join(f"<{job.shard}".replace("@", rank) for rank in "012").replace("#", "3")
-        await job.play(f"{KILL} 9s {loads} 20s |")
+        await job.play(f"{KILL} 9s {loads} 20s")
         await job.save_without_last_rank()
-        await job.play("70s")
-        assert not (await job.is_safe() or job.is_declared_in_store())
+        await job.play("3s |")
+        assert job.is_declared_in_store()
         await job.play("!kill 1:!kill 9s")
         assert await tree_of(job.nodes[0]) == job.wanted
 

@@ -110,19 +110,23 @@ def test_a_story_with_a_commit_needs_a_special_case(name):
 
 COPIED, EXPORTED = f"{TRACKED} last/a.pt last/b.pt", f"policy_#.pt 20s {TRACKED}"
 TWO_RANKS = "step_#/rank_0.pt 1:step_#/rank_1.pt latest=step_#"
-FAULTS = {
-    "a torn copy after the marker takes the save along": f"{saves(COPIED, pause_s=20)} "
+BESIDE_MARKERS = {
+    "a torn copy after the marker": f"{saves(COPIED, pause_s=20)} "
     f"{saves(TRACKED, [4], 0)} | last/a.pt last/b.pt... !kill",
-    "an export before each save counts as a part of it": f"{saves(EXPORTED, pause_s=20)} policy_4.pt 15s !kill",
-    "a rank that only loads looks late": f"{saves(TWO_RANKS)} !kill 1:!kill 9s <step_3/rank_0.pt "
+    "a torn copy under a plain name": f"{saves(TRACKED + ' model.pt', pause_s=20)} "
+    f"{saves(TRACKED, [4], 0)} | model.pt... !kill",
+    "a torn optimizer after the marker": f"{saves('step_#/model.pt latest=step_# optim.pt', pause_s=20)} "
+    "| step_4/model.pt latest=step_4 optim.pt... !kill",
+    "an export before each save": f"{saves(EXPORTED, pause_s=20)} policy_4.pt 15s !kill",
+    "an export before a torn save": f"{saves(EXPORTED, pause_s=20)} policy_4.pt 20s | step_4/model.pt... !kill",
+    "a rank that only loads": f"{saves(TWO_RANKS)} !kill 1:!kill 9s <step_3/rank_0.pt "
     "1:<step_3/rank_1.pt 20s step_4/rank_0.pt latest=step_4 200s !kill 1:!kill",
 }
 
 
-@pytest.mark.parametrize("name", FAULTS)
-def test_a_whole_file_beside_a_marker_stays(request, name):
-    request.applymarker(pytest.mark.xfail(reason=name, strict=True, raises=AssertionError))
-    play(FAULTS[name], "alone")
+@pytest.mark.parametrize("name", BESIDE_MARKERS)
+def test_a_whole_file_beside_a_marker_stays(name):
+    play(BESIDE_MARKERS[name], "alone")
 
 
 def shards(name, count=9):
