@@ -22,6 +22,7 @@ _NO_SHARD = re.compile(rf"(?:.*[-_])?(?:{WORDS.pattern})-\d+-of-(?!00).*|shard-\
 _DCP_SHARD = re.compile(r".*(__\d+)_\d+\.distcp")
 _VARIABLE = re.compile(r"[0-9a-f]*\d[0-9a-f]*")  # ranks, steps and hashes in names
 _DECORATION = re.compile(r"-(?:v\d+|last)(?=\.|$)|(?<==)-")
+_NUMBER = re.compile(r"\d+")
 _RANK_STATE = re.compile(r"rng_state_\d+\.pth")
 
 
@@ -131,6 +132,8 @@ def shortfall(
             return f"it has no {max(files)}, which {others}"
         if not all(role in roles for roles in (own, *earlier)):
             continue
+        if not is_usual and (gap := _gap_among_ranks(own[role], files)):
+            return f"it has no file like {gap}, which {list(before)[-1]} has"
         new, olds = own[role].values(), [roles[role].values() for roles in earlier]
         if is_confirmed or any(covers(new, old) for old in olds):
             continue
@@ -144,6 +147,22 @@ def shortfall(
         if is_steady and len(new) == len(files) and not has_weights_suffix(role):
             smallest = min(own[role], key=own[role].__getitem__)
             return f"{smallest} is smaller than the file that {others}"
+    return ""
+
+
+def _gap_among_ranks(names: Collection[str], before: Collection[str]) -> str:
+    """Returns rank_1.pt of the save *before*, if *names* have rank_0.pt and rank_2.pt. Fewer ranks leave no gap."""
+    rows = {name: tuple(map(int, _NUMBER.findall(name))) for name in (*names, *before)}
+    if len(set(map(len, rows.values()))) > 1:
+        return ""
+    for column in range(len(next(iter(rows.values())))):
+        old, own = (
+            {rows[name][column]: name for name in before},
+            {rows[name][column] for name in names},
+        )
+        are_ranks = len(old) > 1 and old.keys() == set(range(len(old)))
+        if are_ranks and (skipped := [rank for rank in old.keys() - own if rank < max(own)]):
+            return old[min(skipped)]
     return ""
 
 

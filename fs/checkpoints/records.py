@@ -114,6 +114,7 @@ class WholeSave(msgspec.Struct, frozen=True, array_like=True):
     """A complete checkpoint. *label*: its name without directories; "" for fixed names.
 
     *carried*: keys of files that an earlier save has written. *directories*: all above its files.
+    *doubt*: why it may lack files all the same (replicator.saves.proofs).
     """
 
     label: str
@@ -123,6 +124,7 @@ class WholeSave(msgspec.Struct, frozen=True, array_like=True):
     directories: tuple[SavedFile, ...] = ()
     carried: tuple[str, ...] = ()
     habit: Habit = Habit()
+    doubt: str = ""
 
     def largest(self) -> SavedFile:
         """Returns the file by which users know the save. An export beside fixed names is none of its own."""

@@ -15,6 +15,7 @@ from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave, repl
 
 # the mark of an open file can be this much earlier or later than its versions
 SAME_WRITE_NS = 10**9
+UNSEEN = "ckptfs has not seen it being written, and no index lists all its files"
 
 
 class Wholeness(enum.Enum):
@@ -103,6 +104,7 @@ class Save:
     verdict: SaveVerdict = field(default_factory=SaveVerdict)
     checkpoint: WholeSave | None = None
     problem: str = ""
+    doubt: str = UNSEEN  # see replicator.saves.proofs
     flaw: str = ""
     is_flaw_foreign: bool = False  # only files unlike those of earlier saves are torn
     is_doubted: bool = False  # the judge objects

@@ -85,7 +85,7 @@ class SaveHistory:
             save.shape, save.is_complete, save.checkpoint = self._shape(save), True, checkpoint
             own = save.written.keys() - save.results()
             save.names = Counter(map(self.name_of, own)) | Counter(checkpoint.habit.names)
-            save.habit, save.is_learned = checkpoint.habit, True
+            save.habit, save.doubt, save.is_learned = checkpoint.habit, checkpoint.doubt, True
             save.follows_deletion = save.habit.deletes_first or not save.habit.names
             self._seen |= {key: (file, 0) for key, file in files.items()}
 
@@ -411,6 +411,7 @@ class SaveHistory:
                 tuple(save.listing.directories),
                 tuple(sorted(files.keys() - save.written.keys() - save.markers())),
                 save.habit,
+                save.doubt,
             )
 
     def forget_pointers(self, existing: Container[str]) -> None:

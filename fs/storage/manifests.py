@@ -94,11 +94,13 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     companions: tuple[str, ...] = ()  # only for a warning (replicator.saves.evidence.companions)
     begun_ns: _Number = 0  # only in marks (replicator.saves.evidence.begun_saves)
     outputs: tuple[str, ...] = ()  # only in marks: listed files that have proved to be outputs
+    doubt: str = ""
+    beside: tuple[str, ...] = ()  # saved with it outside its series (replicator.saves.proofs)
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):
             raise ValueError("it names a file of another series")
-        for key in self.companions:
+        for key in (*self.companions, *self.beside):
             if not all(map(is_usable_part, key.split("/"))):
                 raise ValueError(f"{key!r} is no path of a mount")
         for part in self.parts:

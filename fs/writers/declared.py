@@ -13,13 +13,13 @@ from __future__ import annotations
 import itertools
 import math
 import posixpath
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from fs.checkpoints.kinds import LOG, kind_of
+from fs.checkpoints.kinds import LOG, Suffix, kind_of
 from fs.checkpoints.learning import is_named_like_state, without_part
 from fs.checkpoints.names import is_best, is_staged, without_ranks
 from fs.checkpoints.saves import BREAK_RATIO
@@ -116,7 +116,10 @@ def _commits_in(writes: Iterable[Write], is_end: _IsEnd, found: Collection[Commi
     named = (one for one in under_final_names(writes) if is_end(one.key))
     written = [one for one in named if one.kind in (Kind.FILE, Kind.LINK, Kind.MOVE)]
     closed = [one for one in written if not one.is_open]
-    if closed and not any(one.size or one.kind is not Kind.FILE for one in closed):
+    flags = closed or [
+        one for one in written if not (is_tracker(one.key) or Suffix.TEXT.fits(one.key))
+    ]
+    if flags and not any(one.size or one.kind is not Kind.FILE for one in flags):
         closed = written  # an empty `done` counts from its creation on
     commits = [Commit(one.key, one.ended_ns, one.size, one.writer) for one in closed]
     # A job that writes a/meta.json is not committed by the meta.json of its sweep.
@@ -152,6 +155,7 @@ class _Periods:
         self._positions = {write: at for at, write in enumerate(changes)}
         self._versions = Counter(write.key for write in self._changes)
         self._usual: set[str] = set()  # the roles that come before a commit
+        self._following: set[str] = set()  # those that have come between two saves: last/model.pt
         self._is_from_start = set(map(role_in_job, read)).issuperset(map(role_in_job, loaded))
         self._periods: list[_Period] = []
         self._by_label: dict[str, _Period] = {}
@@ -185,10 +189,14 @@ class _Periods:
         saves = self._guess(
             [one for one in after if one.kind is not Kind.DELETE or one.role in roles]
         )
-        taken = {write for save in saves for write in save.writes}
+        # No such save reaches across a commit: policy_5.pt comes before step_5/, and last/ after it.
+        save_of, parts = {write: save for save in saves for write in save.writes}, defaultdict(list)
         for period in periods:
-            period.after = [write for write in period.after if write not in taken]
-        return saves
+            for write in filter(save_of.__contains__, period.after):
+                parts[period, save_of[write]].append(write)
+            period.after = [write for write in period.after if write not in save_of]
+        saves = [Burst(writes, save.large_roles) for (_, save), writes in parts.items()]
+        return [save for save in saves if save.large]
 
     def _guess(self, writes: list[Write]) -> list[Burst]:
         saves = saves_of(writes, self._group_of, self._loaded) if writes else []
@@ -409,7 +417,7 @@ class _Periods:
         """Gives the changes before the first weights of a period to the save *before*, unless they prepare its own."""
         weights = self._weights(period.writes)
         usual = [one for one in weights if one.role in self._usual]
-        plain = (one for one in weights if not one.is_by_product)
+        plain = (one for one in weights if not (one.is_by_product or one.role in self._following))
         first = min(usual or plain, key=lambda one: one.began_ns, default=None)
         homes = {posixpath.dirname(role.partition(" ")[0]) + "/" for role in self._large_roles}
         labels = {self._label(one.key) for one in usual or weights} - {""}
@@ -432,6 +440,7 @@ class _Periods:
                 is_own = write.role in self._usual or (is_own and not write.is_by_product)
             (own if is_own else before.after).append(write)
         period.writes = own
+        self._following.update(write.role for write in before.after)
 
     # after the last commit
 

@@ -412,6 +412,7 @@ class CheckpointsAnswer(Answer):
     committed, uncommitted: like *whole*, for the saves with and without the file of their `commit`
     lacking_rank: like *whole*, for the saves in which a rank has not begun its file
     kept: one for each series, if the request asks for tiers; only then there are *doubts*
+    unproven: those *weights* of the request whose saves may lack files, although nothing shows that
     is_offline: the node cannot use etcd, so it may not know the newest files of other nodes
     is_keeper_silent: *whole*, *added* and *kept* are empty for lack of an answer
     """
@@ -431,6 +432,7 @@ class CheckpointsAnswer(Answer):
     doubts: list[DoubtedFile] = []
     lacking_rank: list[str] = []
     commits: list[tuple[str, str]] = []
+    unproven: list[DoubtedFile] = []
 
 
 class BringBackAnswer(Answer):

@@ -172,10 +172,12 @@ class CheckpointsRequest(PathRequest[answers.CheckpointsAnswer], tag="checkpoint
     """Waits for a pending recovery, then asks for facts about checkpoints.
 
     *timeout_s*: None for the mount's limit. *with_tiers*: also ask which saves are replicated and stored.
+    *weights*: the keys of files at or below the path, to ask whether ckptfs can vouch for their saves.
     """
 
     timeout_s: float | None = None
     with_tiers: bool = False
+    weights: list[str] = []
 
 
 class BringBackRequest(PathRequest[answers.BringBackAnswer], tag="bring_back"):

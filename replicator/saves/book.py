@@ -190,12 +190,21 @@ class KeptSeries:
         self.wake()
 
     def withdraw_early_acceptance(self) -> None:
-        """A numbered save may go on although a user has waited for it: the wait fell between two of its files."""
-        for save in () if self.record.is_fixed else self.history.current.values():
-            is_accepted = 0 < save.last_ns <= self.record.accepted_ns
-            if is_accepted and save.listing.writing and not save.is_complete:
-                first_ns = min(file.mtime_ns for file in save.written.values())
-                self.record = replace(self.record, accepted_ns=max(0, first_ns - 1))
+        """A save may go on although a user has waited for it: the wait fell between two of its files."""
+        history, accepted_ns = self.history, self.record.accepted_ns
+        for save in history.current.values():
+            first_ns = min((file.mtime_ns for file in save.written.values()), default=0)
+            if save.is_complete or not 0 < first_ns <= accepted_ns:
+                continue
+            keys = [one.key for one in save.listing.writing if one.key not in save.written]
+            usual = history.habit.names
+            keys += (
+                one.key
+                for one in save.data()
+                if one.mtime_ns > accepted_ns and history.name_of(one.key) in usual
+            )
+            if keys:
+                self.record = replace(self.record, accepted_ns=first_ns - 1)
 
     def note_outlived(self, until_ns: int, *, is_finished: bool = False) -> None:
         """No death can undo the saves until then. *is_finished*: their writers show that they are complete."""

@@ -83,6 +83,7 @@ class Keeper:
         self._recoverer = Recoverer(book, self._reviewer, names, site, store)
         self._expiry = Expiry(book, names, site, store)
         self._absences = Absences(book, self._reviewer, self._recoverer, names, site)
+        self.proofs = self._reviewer.proofs
         self.refusals = Refusals(book, names)
         self.previewer = Previewer(book, names, site, store)
         self.advice = Advice(book, names)
@@ -504,7 +505,8 @@ class Keeper:
         """Notes that a user has finished saving and deleting at or below a path. Returns whether that is news.
 
         *uid*: only this user's series. A save of a silent node is not finished, whatever the user thinks. Nor is one
-        with files beside the path: a user may wait for one checkpoint while the job saves the next.
+        with files beside the path: a user may wait for one checkpoint while the job saves the next. Nor is one to
+        which a running process still owes its part.
         """
         with contextlib.suppress(CkptfsError):
             await self.site.forget_closed()
@@ -521,6 +523,8 @@ class Keeper:
             saves = series.history.since_complete()
             unfinished = [save for save in saves if not save.is_complete]
             if not all(save.is_below(path) for save in unfinished):
+                continue
+            if await self._reviewer.is_inside_save(series):
                 continue
             if not unfinished or not await self.site.find_silent(self._reviewer.writers(saves)):
                 series.accept(now_ns)

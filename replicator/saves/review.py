@@ -40,12 +40,20 @@ from replicator.saves.evidence.declared_saves import DeclaredSaves
 from replicator.saves.evidence.habits import Habits
 from replicator.saves.evidence.late_parts import late_part, may_have_more_ranks
 from replicator.saves.evidence.listing import SeriesReader
-from replicator.saves.evidence.parts import learn_parts
+from replicator.saves.evidence.parts import learn_parts, older_part
 from replicator.saves.evidence.removals import pruned_saves, was_removed
 from replicator.saves.evidence.undoing import LastSaves
 from replicator.saves.evidence.unfilled import UnfilledFiles
 from replicator.saves.letting_go import let_go
-from replicator.saves.recovery_rules.comparison import DUE_NS, DUE_SAVES
+from replicator.saves.proofs import Proofs
+from replicator.saves.recovery_rules.comparison import (
+    DUE_NS,
+    DUE_SAVES,
+    ComparedSave,
+    Facts,
+    LateRank,
+)
+from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.resetting import start_again
 from replicator.saves.site import Names, Site, StoreSide
 
@@ -66,8 +74,9 @@ class Reviewer:
         self._store = store
         self._reader = SeriesReader(book, names, site, store)
         self._companions = Companions(book, names)
-        self.last_saves = LastSaves(book, names, site, self._reader, self.is_lost)
+        self.last_saves = LastSaves(book, names, site, store, self._reader, self.is_lost)
         self._declared = DeclaredSaves(book, names, site, self.deaths, self.last_saves)
+        self.proofs = Proofs(book, names, store, self.deaths)
         self.unfilled = UnfilledFiles(self.deaths, self._reader)
         self.abandon_reads = self._reader.abandon_reads
 
@@ -128,6 +137,7 @@ class Reviewer:
             await run_in_thread(history.judge, facts)
         else:
             history.judge(facts)
+        self.proofs.review(series)
 
     def _arrived_save(self, series: KeptSeries) -> Save | None:
         """Returns the first save of a series if it was written elsewhere, and then renamed, linked or copied."""
@@ -202,6 +212,28 @@ class Reviewer:
         if not await self._site.find_silent(arenas) and not series.deaths:
             is_finished = bool(decisions) and all(decision.is_complete for decision in decisions)
             series.note_outlived(until_ns, is_finished=is_finished)
+
+    async def is_inside_save(self, series: KeptSeries) -> bool:
+        """Returns whether a running process owes a file to the last save of a series. It needs no lock."""
+        authors, is_running = self._book.writers.authors, self.deaths.is_running
+        if (part := series.late_part or older_part(self._book, series)) is not None:
+            # rank_0/ is new, and the writer of rank_1/ has not begun.
+            return any(
+                map(
+                    is_running,
+                    authors(file for save in part.history.saves[-1:] for file in save.data()),
+                )
+            )
+        for save in series.history.saves[-1:]:
+            if save.is_complete or not save.data():
+                return False
+            for job in await self.deaths.jobs_of(authors(save.data()[-1:]), {}):
+                job, facts = await self.last_saves.gather(series, job)
+                late = await run_in_thread(_late_rank, job, facts)
+                if late and not late.process.ended_ns:
+                    # rank_0.pt is new, and rank_1.pt is not.
+                    return True
+        return False
 
     def writers(self, saves: list[Save]) -> set[int]:
         """Returns the arenas that have written saves, or are writing them."""
@@ -420,6 +452,10 @@ class Reviewer:
         if self._store is not None and (has_changed or (series.is_released and series.spared)):
             inos = series.take_spared() | {ino for ino, _ in before - kept}
             await self._store.on_change(series, inos)
+
+
+def _late_rank(job: WritingJob, facts: Facts) -> LateRank | None:
+    return ComparedSave(job, job.saves[-1], facts).late_rank
 
 
 async def _always(checkpoint: WholeSave) -> bool:

@@ -17,6 +17,7 @@ from fs.checkpoints.records import (
     WholeSave,
 )
 from fs.metadata.usage import FileUse
+from fs.storage.manifests import Manifest
 from fs.types import InodeNumber
 
 if TYPE_CHECKING:
@@ -176,6 +177,12 @@ class StoreSide(Protocol):
 
     def has(self, file: SavedFile) -> bool:
         """Returns whether an object has a version, under any key."""
+
+    def stored_version(self, key: str) -> SavedFile | None:
+        """Returns the version that the object of a key has. The job may have overwritten it since."""
+
+    async def manifest_of(self, name: str) -> Manifest | None:
+        """Reads the manifest of a series."""
 
     def outside_work(self, series: KeptSeries, plan: Restoration) -> str:
         """Returns a key that shows that a plan would undo the work of other programs in the store, or ""."""

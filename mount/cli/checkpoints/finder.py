@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, missing_tracker, objection, shortfall
 from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
-from fs.checkpoints.kinds import POINTER, kind_of
+from fs.checkpoints.kinds import POINTER, WEIGHTS, kind_of
 from fs.checkpoints.names import (
     ASIDE,
     Group,
@@ -32,9 +32,10 @@ from fs.checkpoints.names import (
     newest_first,
 )
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_index, may_point, mentions
+from fs.checkpoints.save import UNSEEN
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.contents import CannotRead, Contents
-from mount.cli.checkpoints.mount_view import MountView, key_of
+from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
 from mount.cli.checkpoints.other_saves import SAVE_SHARE
 from mount.protocol.answers import DamageReport, FileReport
 from mount.protocol.calls import UNREADABLE, entries
@@ -45,6 +46,7 @@ Files = Mapping[str, FileReport]  # by path relative to the mount
 
 LISTERS = 8  # directories listed at once
 RUN_DIRECTORIES = 16  # listed at most to find the newest checkpoint of a run
+MAX_ASKED = 200  # the newest checkpoints about which the keeper is asked
 MAX_DEPTH = 64  # levels below a directory; the time of a listing grows with its depth
 OFFLINE = "this node cannot use etcd, so other nodes may have newer files"
 # least safe first
@@ -488,6 +490,46 @@ class Directory:
             return Checkpoint(paths, safety, self._problem_of(path, files))
         except CannotRead as error:
             return Checkpoint(paths, safety, str(error), is_unknown=True)
+
+    def is_indexed(self, files: Files) -> bool:
+        """Returns whether an index that ends a save names all its weights, as the .metadata of DCP does.
+
+        The index of a model does not: an optimizer may follow it.
+        """
+        markers = {
+            path: files[path] for path in files if is_index(path) and has_final_marker([path])
+        }
+        named = {
+            _join(posixpath.dirname(path), name)
+            for path, verdict in self._contents.examine(markers).items()
+            for name in (verdict.names if isinstance(verdict, FileVerdict) else ())
+        }
+        weights = (path for path in files if kind_of(path, files[path].size_bytes) is WEIGHTS)
+        return bool(named) and all(path in named or path in markers for path in weights)
+
+    def doubts(self, candidates: Sequence[CheckpointEntries]) -> dict[str, str]:
+        """Returns why some complete checkpoints, the newest first, may lack files all the same, by their names."""
+        saves = {one.group.name: self._files_of(one) for one in candidates}
+        asked = {
+            name: max(files, key=lambda path: files[path].size_bytes)
+            for name, files in saves.items()
+            if not self.is_indexed(files)
+        }
+        reasons = doubts_about(self._run, self.relative, list(asked.values())[:MAX_ASKED])
+        doubts, proven = {}, dict[str, dict[str, int]]()
+        for at, candidate in enumerate(candidates):
+            name, series = candidate.group.name, candidate.group.series
+            reason = (
+                reasons.get(asked[name], "" if at < MAX_ASKED else UNSEEN) if name in asked else ""
+            )
+            # A manifest names only the newest checkpoint. An older one has its files too.
+            if not reason:
+                proven[series] = self._sizes(candidate)
+            elif series not in proven or shortfall(
+                self._sizes(candidate), {"": proven[series]}, is_confirmed=False
+            ):
+                doubts[name] = reason
+        return doubts
 
     def problem_of_names(self) -> str:
         """Returns why the names in this directory show an unfinished save under fixed names, or ""."""

@@ -71,6 +71,7 @@ class ListRow(NamedTuple):
         deep or cannot be read
     place: for a checkpoint, its paths, the numbers in its name, and how many checkpoints are newer
     newest: the newest checkpoint below a directory that is none itself, relative to that
+    unproven: why a complete checkpoint may lack files all the same
     """
 
     names: list[str]
@@ -83,6 +84,7 @@ class ListRow(NamedTuple):
     place: dict[str, Any] | None = None
     newest: str = ""
     is_unknown: bool = False
+    unproven: str = ""
 
     @property
     def name(self) -> str:
@@ -91,7 +93,10 @@ class ListRow(NamedTuple):
     @property
     def verdict(self) -> str:
         """The problem, and whether it proves that the row is incomplete."""
-        return f"{'not known to be' if self.is_unknown else 'not'} complete: {self.problem}"
+        is_open = self.is_unknown or self.unproven
+        return (
+            f"{'not known to be' if is_open else 'not'} complete: {self.problem or self.unproven}"
+        )
 
 
 @click.command(short_help="List checkpoints: whether complete, and how safe.")
@@ -109,7 +114,8 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     Without PATH: the working directory if it is on a mount, or else the only mount. The directory of a run shows the
     name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount.
 
-    COMPLETE: as for `ckptfs latest`; - means that the format is unknown, and ? that a file cannot be read now.
+    COMPLETE: as for `ckptfs latest`; - means that the format is unknown, and ? that a file cannot be read now, or
+    that nothing proves that no file is missing, as in a checkpoint that another program has copied into the store.
     KEPT IN: the store, or else the memory of nodes, and what becomes of the upload: it runs, is next, comes later (it
     waits for a rule, a newer checkpoint, a node or the interval of a log), or a rule excludes it. A checkpoint is as
     safe as its least safe file.
@@ -150,8 +156,10 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         say_wrapped(text)
     if len(problems) > PROBLEMS_LISTED:
         say(f"... and {len(problems) - PROBLEMS_LISTED} more have problems")
+    for row in [row for row in rows if row.unproven][-1:]:
+        say_wrapped(f"{row.name} is {row.verdict}")
     if own is not None and own.safety is not None:
-        state = own.verdict if own.problem else "complete"
+        state = own.verdict if own.problem or own.unproven else "complete"
         say_wrapped(f"{own.name}: {state}; {safety_text(own.safety)}")
     if verbose and not job:
         say_wrapped(f"backing files are in {run.arena}")
@@ -224,14 +232,17 @@ def _rows_of(
         say_warnings([OFFLINE] if directory.is_offline else [])
         directory.list_all()
     found = list(directory.newest_first(only))
-    examined = zip(found, directory.examine_all(found), strict=True)
+    examined = list(zip(found, directory.examine_all(found), strict=True))
+    doubts = directory.doubts([candidate for candidate, one in examined if not one.problem])
     for newer, (candidate, checkpoint) in enumerate(examined):
         first = os.path.normpath(os.path.join(directory.relative, candidate.names[0]))
         member = candidate.members[first] if len(candidate.names) == 1 else None
         names, problem = candidate.names, checkpoint.problem
         row = ListRow(names, checkpoint.safety, not problem, problem, member, is_checkpoint=True)
         place = {"paths": checkpoint.paths, "numbers": candidate.group.numbers}
-        row = row._replace(is_unknown=checkpoint.is_unknown)
+        row = row._replace(
+            is_unknown=checkpoint.is_unknown, unproven=doubts.get(candidate.group.name, "")
+        )
         yield row._replace(place=place | {"newer": None if only else newer})
     others = {
         os.path.normpath(os.path.join(directory.relative, name)): entry
@@ -339,7 +350,9 @@ def _cells(row: ListRow, safety: Safety) -> list[str]:
     return [
         size_text(safety.size_bytes),
         _short_age(safety.mtime_ns),
-        "?" if row.is_unknown else {True: "yes", False: "no", None: "-"}[row.complete],
+        "?"
+        if row.is_unknown or row.unproven
+        else {True: "yes", False: "no", None: "-"}[row.complete],
         # with --verbose
         in_ram,
         str(safety.replicas or 0),
@@ -374,6 +387,7 @@ def _json_row(row: ListRow) -> dict[str, Any]:
         "checkpoint": row.is_checkpoint,
         "complete": row.complete,
         "problem": row.problem,
+        "unproven": row.unproven,
         "target": row.target,
         "newest": row.newest,
     }

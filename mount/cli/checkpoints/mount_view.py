@@ -85,6 +85,17 @@ def key_of(path: str) -> str:
     return "/".join(key_part(name) for name in os.fsencode(path).split(b"/"))
 
 
+def doubts_about(run: RunDir, relative: str, weights: list[str]) -> dict[str, str]:
+    """Returns why ckptfs cannot vouch for the saves with some *weights*, by their paths relative to the mount."""
+    if not weights:
+        return {}
+    request = CheckpointsRequest(
+        os.fsencode(relative), timeout_s=0, weights=list(map(key_of, weights))
+    )
+    reasons = {doubt.key: doubt.reason for doubt in ask_worker(run, request).unproven}
+    return {path: reasons[key_of(path)] for path in weights if key_of(path) in reasons}
+
+
 def _facts_of(run: RunDir, relative: str, *, after_recovery: bool) -> CheckpointsAnswer:
     request = CheckpointsRequest(os.fsencode(relative), timeout_s=None if after_recovery else 0)
     try:

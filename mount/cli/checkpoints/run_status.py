@@ -2,6 +2,7 @@
 
 Invariants:
 - A run, and each save, is safe only if each of its files is. Names only choose the save that the answer speaks of.
+- The answer is about the save that the job will load. So it follows pointers, and needs proof that no file is missing.
 - The keeper adds the saves that the job has deleted or overwritten, and that are still kept.
 """
 
@@ -21,8 +22,9 @@ from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
-from mount.cli.checkpoints.mount_view import MountView, key_of
+from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
+from mount.cli.checkpoints.pointer_check import pointer_problem
 from mount.cli.checkpoints.store_view import ask_store
 from mount.console.output import count_text
 from mount.protocol.answers import MAX_LISTED, CheckpointsAnswer, FileReport, KeptSaves
@@ -80,6 +82,8 @@ class RunStatus(msgspec.Struct):
     risk_node, risk_all_nodes: the work that such a loss takes; None if no save survives it
     save_s: how long the last saves took, the oldest first
     problems: why newer saves are not complete
+    unproven: why *newest* may lack files, although nothing shows that
+    bad_pointer: why a job that follows a pointer cannot resume; it is among the *problems* too
     is_known: the answer covers all files
     is_file: the path is a file, which stands for the newest save
     is_keeper_silent: unfinished saves, and kept ones, may be unknown
@@ -102,6 +106,8 @@ class RunStatus(msgspec.Struct):
     is_file: bool = False
     is_keeper_silent: bool = False
     is_job: bool = False
+    unproven: str = ""
+    bad_pointer: str = ""
 
 
 class _Listed(NamedTuple):
@@ -126,10 +132,13 @@ def file_status(run: RunDir, relative: str) -> RunStatus:
     return status
 
 
-def run_status(run: RunDir, relative: str, *, has_store: bool, searches: bool = True) -> RunStatus:
+def run_status(
+    run: RunDir, relative: str, *, has_store: bool, searches: bool = True, vouches: bool = True
+) -> RunStatus:
     """Examines the files below the directory of a run. Raises CkptfsError.
 
     *searches*: whether to look into the subdirectories that are no checkpoints.
+    *vouches*: whether to follow pointers, and to ask for proof. The names of the saves need neither.
     """
     try:
         top = numbered = _directory(run, relative)
@@ -168,6 +177,8 @@ def run_status(run: RunDir, relative: str, *, has_store: bool, searches: bool = 
     status.problems = status.problems or [
         f"a save may be broken: {why}" for why in reasons.values()
     ]
+    if vouches:
+        _add_doubts(status, run, top, numbered, saves)
     if top.is_offline:
         status.is_known = False  # other nodes may have saved since
     if facts.is_keeper_silent:
@@ -178,6 +189,34 @@ def run_status(run: RunDir, relative: str, *, has_store: bool, searches: bool = 
 def _directory(run: RunDir, relative: str, only: str = "") -> Directory:
     """Lists a directory, after the store has confirmed its checkpoints, or *only* one path."""
     return Directory(run, relative, damaged=ask_store(run, only or relative).damaged)
+
+
+def _add_doubts(
+    status: RunStatus, run: RunDir, top: Directory, numbered: Directory, saves: list[_Listed]
+) -> None:
+    """Adds why the job may not resume, although the files of its newest save are intact."""
+    if newest := next((save for save in saves if not save.problem), None):
+        status.unproven = _doubt_about(run, top, newest)
+    problems = (pointer_problem(run, directory) for directory in dict.fromkeys((top, numbered)))
+    if problem := next(filter(None, problems), ""):
+        status.bad_pointer = problem
+        status.problems.append(f"{problem}; restore that checkpoint, or point to a complete one")
+
+
+def _doubt_about(run: RunDir, top: Directory, listed: _Listed) -> str:
+    """Returns why a save that looks complete may lack files, or ""."""
+    files = {_in(top, path): entry for path, entry in listed.files.items()}
+    if not listed.save.numbers:  # its index is no data file
+        home = top if listed.save.path == top.relative else Directory(run, listed.save.path)
+        files |= {
+            _in(home, os.fsdecode(one.name)): one
+            for one in home.others(())
+            if one.name == b".metadata"
+        }
+    if not files or top.is_indexed(files):
+        return ""
+    largest = max(files, key=lambda path: files[path].size_bytes)
+    return doubts_about(run, top.relative, [largest]).get(largest, "")
 
 
 def _broken_since(saves: list[_Listed], others: Files) -> Iterator[tuple[str, int]]:

@@ -1,6 +1,7 @@
 """The words of `ckptfs status RUN`.
 
-Invariant: they include "safe" and "nothing" only if no file of the run is at risk, and no save is unfinished.
+Invariant: they include "safe" and "nothing" only if no file of the run is at risk, no save is unfinished, and the
+save that the job will load is known to be complete.
 """
 
 from __future__ import annotations
@@ -14,11 +15,15 @@ from mount.cli.checkpoints.run_status import RunSave, RunStatus, SavesAtRisk
 from mount.console.output import JOB_RAM, age_text, count_text, duration_text, size_text
 from mount.system.run_dir import RunDir
 
+NO_FILE = "no existing file"
+
 
 def headline(status: RunStatus) -> tuple[str, str]:
     """Returns the answer in one sentence, and its colour."""
     if not status.exists:
         return "no such directory or file", "yellow"
+    if status.bad_pointer:
+        return f"the job may not resume, {status.bad_pointer}", "yellow"
     if status.newest is None:
         if status.is_file:
             return "at risk, the file is not complete", "yellow"
@@ -30,8 +35,13 @@ def headline(status: RunStatus) -> tuple[str, str]:
     subject = "the file" if status.is_file else subject
     one, every = status.risk_node, status.risk_all_nodes
     if every is not None and every.is_newest_safe:
-        if (rest := _risk_text(status, every)) != "nothing":
+        if (rest := _risk_text(status, every)) not in ("nothing", NO_FILE):
             return f"{subject} is in the store; at risk: {rest}", ""
+        if status.unproven:
+            return (
+                "the store has the newest save, but ckptfs cannot tell whether it is complete",
+                "",
+            )
         return f"safe, {subject} is in the store", "green"
     if one is not None and one.is_newest_safe:
         limit = "the end of the allocation" if status.is_job else "of all"
@@ -60,7 +70,7 @@ def facts(status: RunStatus) -> Iterator[tuple[str, str]]:
         )
         if one == every:
             cause = "its node is lost" + " or the allocation ends" * status.is_job
-            yield "at risk", one if one == "nothing" else f"{one}, if {cause}"
+            yield "at risk", one if one in ("nothing", NO_FILE) else f"{one}, if {cause}"
         elif status.is_job:
             yield "at risk", f"{every} if the allocation ends now, {one} if only a node is lost"
         else:
@@ -73,6 +83,8 @@ def facts(status: RunStatus) -> Iterator[tuple[str, str]]:
 def advice(status: RunStatus, run: RunDir, path: str, *, uploads_fail: bool) -> Iterator[str]:
     """Yields what is wrong with the run at *path*, and what to do."""
     yield from status.problems
+    if status.newest is not None and status.unproven:
+        yield f"{status.newest.name} is not known to be complete: {status.unproven}"
     if status.is_keeper_silent:
         yield "ckptfs has not judged the last saves yet, and a recovery may be pending: ask again"
     risk = status.risk_all_nodes
@@ -112,10 +124,12 @@ def _risk_text(status: RunStatus, risk: SavesAtRisk | None) -> str:
     if risk.paths:
         more = f" and {count_text(risk.files - 1, 'more file')}" if risk.files > 1 else ""
         return risk.paths[0] + more
-    if risk.is_newest_safe and status.problems:
+    if risk.is_newest_safe and len(status.problems) > bool(status.bad_pointer):
         return "the unfinished save"
     if risk.is_newest_safe:
-        return "nothing" if status.is_known else "files that could not be examined"
+        if not status.is_known:
+            return "files that could not be examined"
+        return NO_FILE if status.unproven or status.bad_pointer else "nothing"
     if not risk.steps or status.newest is None:
         return f"{duration_text(risk.for_s)} of training" if risk.for_s >= 1 else "the newest save"
     unit = "epoch" if re.search(r"epoch\D?\d+\D*$", status.newest.name, re.IGNORECASE) else "step"

@@ -7,9 +7,11 @@ import os
 import time
 from typing import Any
 
+import msgspec
 import trio
 
 from fs.checkpoints.aside import ROLLBACK, folder_name
+from fs.checkpoints.save import UNSEEN
 from fs.types import Op
 from mount.node.commands.job import Job
 from mount.node.commands.owners import require_own, require_writable_place
@@ -17,7 +19,13 @@ from mount.node.commands.paths import key_of, walk
 from mount.node.elected.restore import ASIDE_MODE, reserved_directory
 from mount.node.keeping import MARK_S
 from mount.node.node import Node
-from mount.protocol.answers import AsideAnswer, BringBackAnswer, CheckpointsAnswer, PreviewAnswer
+from mount.protocol.answers import (
+    AsideAnswer,
+    BringBackAnswer,
+    CheckpointsAnswer,
+    DoubtedFile,
+    PreviewAnswer,
+)
 from mount.protocol.commands import ANSWER_S, BRING_BACK_S
 from mount.protocol.errors import CommandError, NoElectedNode, Unsupported
 from mount.protocol.permissions import HIDDEN, caller, visible
@@ -33,10 +41,13 @@ from mount.protocol.requests import (
 
 POLL_S = 0.1
 JUDGED_S = 2.0
+PROOF_S = 3.0
 
 
 async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:
     """Waits for a pending recovery. Returns the facts about checkpoints that their names do not show."""
+    if request.weights:
+        return CheckpointsAnswer(unproven=await _unproven(node, request))
     keeping = node.keeping
     await keeping.until_recovered(request.path, request.timeout_s)
     path, index = key_of(request.path), node.core.index
@@ -76,6 +87,23 @@ async def do_checkpoints(node: Node, request: CheckpointsRequest, job: Job) -> C
     is_offline = node.cluster is not None and node.cluster.names.lacks_etcd
     is_silent = node.keeper is not None and judged is None
     return CheckpointsAnswer(**found, is_offline=is_offline, is_keeper_silent=is_silent)
+
+
+async def _unproven(node: Node, request: CheckpointsRequest) -> list[DoubtedFile]:
+    if not caller.get().is_manager:
+        shown = [key for key in request.weights if visible(key, node.core.index, "key") != HIDDEN]
+        request = msgspec.structs.replace(request, weights=shown)
+    if node.keeper is None:
+        # Without a store, all its files were written here.
+        unseen = request.weights if node.core.only_reads_store else ()
+        return [DoubtedFile(key, UNSEEN) for key in unseen]
+    with trio.move_on_after(PROOF_S), contextlib.suppress(CommandError):
+        if (answer := await node.coordinator.ask(request)) is not None:
+            return answer.unproven
+    return [
+        DoubtedFile(key, "the store or the elected node has not answered")
+        for key in request.weights
+    ]
 
 
 async def do_bring_back(

@@ -130,6 +130,9 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
     keeper = _keeper(node)
     key = key_of(request.path)
     await keeper.until_reviewed(key)
+    if request.weights:
+        doubts = await keeper.proofs.doubts(request.weights)
+        return CheckpointsAnswer(unproven=list(itertools.starmap(DoubtedFile, doubts.items())))
     series = [each for each in keeper.book.series.values() if each.overlaps(key)]
     saves = [save for each in series for save in each.history.as_usual() if save.label]
     answer = CheckpointsAnswer(
@@ -146,8 +149,8 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
         if written := [save for save in each.history.saves if save.written]:
             answer.kept.append(await _kept_saves(node, each, written))
     if request.with_tiers:
-        doubts = itertools.starmap(DoubtedFile, keeper.refusals.doubts(series))
-        below = (one for one in doubts if not key or one.key.startswith(key + "/"))
+        broken = itertools.starmap(DoubtedFile, keeper.refusals.doubts(series))
+        below = (one for one in broken if not key or one.key.startswith(key + "/"))
         answer.doubts = list(itertools.islice(below, MAX_LISTED))
     return answer
 

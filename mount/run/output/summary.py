@@ -144,7 +144,8 @@ def _newest_stored(
     """
     from mount.cli.checkpoints.run_status import run_status  # slow to import
 
-    if (save := run_status(run, home, has_store=True, searches=searches).in_store) is None:
+    status = run_status(run, home, has_store=True, searches=searches, vouches=False)
+    if (save := status.in_store) is None:
         return [], 0
     # under fixed names, the path is that of the directory
     name = "" if save.numbers else os.path.basename(save.name)

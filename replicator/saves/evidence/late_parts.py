@@ -33,7 +33,7 @@ def late_part(
     is_running = any(not writer.ended_ns for writer in authors)
     may_be_undone = is_running or _is_end_undecided(series, authors, now_ns) or waited_ns < DUE_NS
     margin_ns = LAG_SHARE * (save.saved_ns - old.saved_ns)
-    for other in _other_parts(book, series) if authors else ():
+    for other in other_parts(book, series) if authors else ():
         saves = other.history.since_complete()
         if not saves or abs(saves[0].saved_ns - old.saved_ns) > margin_ns:
             continue
@@ -61,7 +61,7 @@ def may_have_more_ranks(book: SeriesBook, series: KeptSeries, now_ns: int) -> bo
     )
 
 
-def _other_parts(book: SeriesBook, series: KeptSeries) -> Iterator[KeptSeries]:
+def other_parts(book: SeriesBook, series: KeptSeries) -> Iterator[KeptSeries]:
     if not series.record.name.endswith("/*"):
         return
     run = without_part(series.record.name.removesuffix("/*"))

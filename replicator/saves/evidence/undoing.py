@@ -27,7 +27,7 @@ from replicator.saves.recovery_rules.last_save import Decision, decide, running_
 from replicator.saves.recovery_rules.mixtures import with_partners
 from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
 from replicator.saves.recovery_rules.verdicts import judge_save
-from replicator.saves.site import Names, Site
+from replicator.saves.site import Names, Site, StoreSide
 
 THREAD_FILES = 500
 
@@ -40,12 +40,14 @@ class LastSaves:
         book: SeriesBook,
         names: Names,
         site: Site,
+        store: StoreSide | None,
         reader: SeriesReader,
         is_lost: Callable[[SavedFile], bool],
     ) -> None:
         self._book = book
         self._names = names
         self._site = site
+        self._store = store
         self._reader = reader
         self._is_lost = is_lost
         self._commits = CommitFiles(book, names)
@@ -314,6 +316,7 @@ class LastSaves:
             last_writes[file] = book.writers.last_write(file.ino)
             lost |= {file} if self._is_lost(file) else set()
             outputs += [file.key] if is_output(book, self._names, file) else []
+        overwritten = {write.key for write in decision.writes if write.replaced_ns is not None}
         scene = Scene(
             now,
             below,
@@ -325,6 +328,7 @@ class LastSaves:
             book.grouping_for_threads(),
             unproven if all(map(has_copy, unproven)) else [],
             outputs,
+            list(filter(None, map(self._store.stored_version, overwritten))) if self._store else [],
         )
         if len(files) + len(keys) > THREAD_FILES:
             return await run_in_thread(plan_undo, decision, scene)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import has_temporary
+from fs.checkpoints.names import has_temporary, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.checkpoints.vocabulary import is_result, is_tracker
 from fs.types import NO_INODE
@@ -45,6 +45,7 @@ class Scene(NamedTuple):
     *own*: the checkpoints of the series that makes the plan, the newest first. *others*: those of other series.
     *unrecorded*: files of the last save without an entry. *last_write*: the newest entry of any process for a file.
     *unproven*: kept versions of saves that have not counted as complete. *outputs*: keys that must stay.
+    *stored*: the versions that the store has of overwritten files, whether or not a series keeps them.
     """
 
     now: Mapping[str, SavedFile]
@@ -57,6 +58,7 @@ class Scene(NamedTuple):
     group_of: GroupOf
     unproven: Sequence[SavedFile] = ()
     outputs: Sequence[str] = ()
+    stored: Sequence[SavedFile] = ()
 
 
 class _Base(NamedTuple):
@@ -105,8 +107,9 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
         return UndoRefusal(harm)
     roles = decision.save.kind or set(decision.save.large_roles)
     earlier = [save for save in job.saves if save.began_ns < began_ns and save.kind & roles]
-    if not earlier and whole.is_committed is False:
-        earlier = [save for save in job.saves if save.ends][-1:]
+    if whole.is_committed is False and not (earlier and decision.save.kind):
+        committed = [save for save in job.saves if save.ends]
+        earlier = [save for save in earlier if save.ends] or committed[-1:] or earlier
     if all(job.is_best(write.key) for write in writes):
         # An older best.pt must not take last.pt back.
         earlier = []
@@ -227,7 +230,7 @@ class _Undo:
         self._versions: dict[str, list[SavedFile]] = {}
         files = (file for kept in (*scene.own, *scene.others) for file in kept.files())
         texts = (one.replaced for writer in job.writers for one in writer.writes if one.replaced)
-        for file in (*files, *scene.unproven, *texts):
+        for file in (*files, *scene.unproven, *texts, *scene.stored):
             self._versions.setdefault(file.key, []).append(file)
         self._removals = {
             write.source or write.key: write
@@ -596,7 +599,8 @@ class _Undo:
             if not own or any(one in undone or one.is_open or one.key not in now for one in own):
                 continue
             # An export has neither the ending of a save, nor a number and all its weights.
-            is_alike = "#" in own[0].role and covers((one.size for one in own), sizes)
+            is_numbered = any(map(str.isdigit, without_ranks(own[0].key)))
+            is_alike = is_numbered and covers((one.size for one in own), sizes)
             if save.is_committed is not False and (
                 save.ends or base is None or save.ending & base.ending or is_alike
             ):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import stat
 
 from fs.checkpoints.records import MAX_FILES, SavedFile, WholeSave, replace
+from fs.checkpoints.save import UNSEEN
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.metadata.paths import paths_above
 from fs.threads import in_slices
@@ -50,7 +51,13 @@ class FoundSaves:
             tuple(files),
             directories=tuple(filter(None, map(self._directory, sorted(above - {""})))),
             carried=tuple(file.key for file in files if not (label or file.is_data)),
+            doubt=UNSEEN,
         )
+
+    def stored_version(self, key: str) -> SavedFile | None:
+        stored = self._objects.get(key)
+        is_known = stored and stat.S_ISREG(stored.mode) and stored.mtime_ns != UNKNOWN_MTIME_NS
+        return self._as_file(stored) if stored and is_known else None
 
     async def _newest(self, series: KeptSeries) -> tuple[str, list[StoredObject]]:
         """Returns the label of the checkpoint with the highest numbers, and its objects."""

@@ -46,6 +46,7 @@ from replicator.saves.evidence.begun_saves import files_without_weights
 from replicator.saves.evidence.companions import fixed_companions
 from replicator.saves.evidence.habits import MAX_LESSONS
 from replicator.saves.evidence.parts import conclude_upload, older_part, parts_of
+from replicator.saves.proofs import files_beside
 from replicator.saves.site import Names
 from replicator.writeback.context import TransferContext
 from replicator.writeback.manifests.found_saves import FoundSaves
@@ -104,6 +105,12 @@ class SafeStore(StoreTargets):
 
     def has(self, file: SavedFile) -> bool:
         return bool(self.objects_of(file))
+
+    def stored_version(self, key: str) -> SavedFile | None:
+        return self._found.stored_version(key)
+
+    async def manifest_of(self, name: str) -> Manifest | None:
+        return await self._read(manifest_key(name))
 
     def reader(self, file: SavedFile) -> Callable[[int, int], bytes] | None:
         found = self.objects_of(file)
@@ -185,7 +192,10 @@ class SafeStore(StoreTargets):
 
     def _mode_of(self, manifest: Manifest) -> int:
         """Returns the mode of a manifest in a directory. It shows names and texts only to their readers."""
-        named = (*manifest.homes, *map(directory_of, manifest.rotated + manifest.companions))
+        named = (
+            *manifest.homes,
+            *map(directory_of, manifest.rotated + manifest.companions + manifest.beside),
+        )
         paths = {path for key in named for path in paths_above(key) if path}
         texts = [file for file in (*manifest.files, *manifest.pointers) if file.text]
         files: list[SavedFile | ListedFile] = [*texts, *manifest.directories]
@@ -235,6 +245,8 @@ class SafeStore(StoreTargets):
             directories=tuple(map(ListedFile.of, checkpoint.directories)),
             carried=checkpoint.carried,
             habit=checkpoint.habit,
+            doubt=checkpoint.doubt,
+            beside=files_beside(record, checkpoint),
             companions=fixed_companions(self._book, record),
         )
 
@@ -471,7 +483,9 @@ class SafeStore(StoreTargets):
         directories = map(self._as_directory, manifest.directories)
         pointers = tuple(map(self._as_stored, manifest.pointers))
         parts = tuple(files), pointers, tuple(directories), manifest.carried, manifest.habit
-        return WholeSave(manifest.label, manifest.saved_ns, *parts) if files else None
+        return (
+            WholeSave(manifest.label, manifest.saved_ns, *parts, manifest.doubt) if files else None
+        )
 
     def _as_directory(self, listed: ListedFile) -> SavedFile:
         """Returns a directory with its inode, or with 0 if it is missing or belongs to another user now."""

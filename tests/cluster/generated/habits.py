@@ -13,7 +13,8 @@ LAYOUTS = {"directories": 4, "files": 2, "fixed": 3, "swap": 1, "slots": 1, "inc
 # Why a run has no pause: other jobs always write weights in it, or its files must leave the RAM at once.
 FORCES = "sweep", "ram"
 # Numbered best files, a second write of each save, a smaller last save, and a rank that follows the marker.
-SPECIAL = "best", "rewritten", "final", "late"
+# Then a resume with other ranks and sizes beside a reader, and an export before each save with a copy after it.
+SPECIAL = "best", "rewritten", "final", "late", "resized", "copied"
 DELTAS = 3  # saves from one base of an incremental job to the next
 INDEXES = ".metadata", "model.safetensors.index.json"
 
@@ -40,6 +41,26 @@ def special_habits(kind, seed):
     if kind == "rewritten":
         return habits | {"has_best": False, "swaps_best": "after", "rewrites": True}
     declared = {"end": "pointer", "pointer": "latest", "pattern": "step_{}"}
+    if kind == "copied":
+        return (
+            habits
+            | declared
+            | {
+                "layout": "directories",
+                "has_commit": False,
+                "exports": choice((False, True)),
+                "copies": True,
+            }
+        )
+    if kind == "resized":
+        old, new = random.Random(f"ranks {seed}").sample((1, 2, 3, 4), 2)
+        habits |= {
+            "layout": choice(("directories", "files")),
+            "samplers": 0,
+            "resumes_after": choice((2, 3, 5)),
+        }
+        habits |= {"old_ranks": old, "ranks": new, "growth": choice((0.5, 0.9, 1, old / new))}
+        return habits | choice(({"has_commit": True}, declared, declared, {}))
     if layout == "fixed" or choice((False, True)):
         declared = {"has_commit": True}
     return habits | declared | {"ranks": choice((2, 3)), "late_s": choice((0.1, 2, 20))}
@@ -89,6 +110,9 @@ class JobHabits:
         self.swaps_best = ""  # before or after each save, for one with a new number
         self.rewrites = False
         self.late_s = 0  # in some saves, the last rank begins this long after the marker
+        # After this save, another job with *ranks* resumes. Its files are larger by the factor *growth*.
+        self.resumes_after, self.old_ranks, self.growth = 0, 0, 1
+        self.exports = self.copies = False  # policy_N.pt before each save, and last/ after it
         vars(self).update(chosen)
         self._remove_contradictions()
 
@@ -141,13 +165,17 @@ class JobHabits:
 
     def weights(self, stem, save):
         size = self.size * (2 if stem.startswith("optim") else 1)
+        size = int(size * self.growth) if save > self.resumes_after else size
         return Contents(f"{stem} of save {save}", save, self.suffix, size)
+
+    def ranks_of(self, save):
+        return self.ranks if save > self.resumes_after else self.old_ranks
 
     def files(self, save, label=None):
         """Returns what the loader of a save reads: contents and rank by path. The state has no rank."""
         files, label = {}, label or self.label(save)
-        for part, rank in itertools.product(self.parts, range(self.ranks)):
-            stem = part + f"_rank{rank}" * (self.ranks > 1)
+        for part, rank in itertools.product(self.parts, range(self.ranks_of(save))):
+            stem = part + f"_rank{rank}" * (self.ranks > 1 or self.old_ranks > 1)
             if self.layout != "incremental":
                 files[self._path(label, stem, self.suffix)] = self.weights(stem, save), rank
                 continue

@@ -9,6 +9,8 @@ best       before or after each save, it replaces best_acc_epoch_4.pt by best_ac
 rewritten  it then writes the same save again, as mmengine does
 final      its last save has only the model, and it is killed ten seconds later
 late       a rank begins after `commit` or `latest`, as with DeepSpeed 0.17
+resized    it has resumed with other ranks and sizes, beside a reader that is killed with it
+copied     it copies each save to last/ after `latest`, and may export a model before it
 
 "declared" marks the faults of jobs with `commit` or a framework's marker.
 """
@@ -134,7 +136,11 @@ def kills(kind, seeds):
     for seed in seeds:
         job = KilledJob(kind, seed)
         first, *_, last = job.script.ends
-        moments = random.Random(seed).sample(range(first, last), KILLS)
+        if resumed := job.script.habits.resumes_after:
+            # from the last load to the end of the second save since
+            first = max(at for at, call in enumerate(job.script.calls, 1) if call.kind == "load")
+            last = job.script.ends[resumed + 1]
+        moments = random.Random(seed).sample(range(first, last), min(KILLS, last - first))
         for done in [job.script.stop] if job.script.final else moments:
             yield seed, done, job.faults(done)
 

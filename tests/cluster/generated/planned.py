@@ -6,15 +6,17 @@ That is a hundred times faster than the virtual clock, but has no keeper, no les
 import functools
 import signal
 import stat
+from collections import defaultdict
 
 from fs.checkpoints.names import recognise
-from fs.checkpoints.records import SavedFile, replace
-from fs.writers.writes import Kind, Write, Writer
-from replicator.saves.recovery_rules.comparison import Facts
-from replicator.saves.recovery_rules.jobs import job_of
+from fs.checkpoints.records import SavedFile, WholeSave, replace
+from fs.writers.declared import Commit, ends_a_save
+from fs.writers.writes import FileRead, Kind, Write, Writer, role_in_job
+from replicator.saves.recovery_rules.comparison import Facts, Precedent
+from replicator.saves.recovery_rules.jobs import job_of, with_saves
 from replicator.saves.recovery_rules.last_save import decide
 from replicator.saves.recovery_rules.mixtures import with_partners
-from replicator.saves.recovery_rules.undo import Scene, UndoRefusal, plan_undo
+from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, plan_undo
 from tests.cluster.generated.trees import DIRECTORY, TORN, below
 
 group_of = functools.cache(recognise)
@@ -31,9 +33,17 @@ class RecordedJob:
         self._script = script
         self._now, self._contents, self._closed, self._writes = {}, {}, [], {}
         self._last_of = {}  # by inode: the number of the call that has opened it
+        self._reads, self._killed_s = defaultdict(dict), {}  # by process
+        self._kept = []  # the save of an earlier job
         calls = sorted([*script.calls[:done], *other], key=lambda call: call.at_s)
         for number, call in enumerate(calls, 1):
-            if call.kind not in ("log", "wait"):
+            if call.kind == "load":
+                read = FileRead(call.path, self._now[call.path].mtime_ns, to_ns(call.at_s))
+                self._reads[call.process].setdefault(role_in_job(call.path), read)
+            elif call.kind == "kill":
+                self._killed_s[call.process] = call.at_s
+                self._kept = [Kept(self._checkpoint(script.habits.resumes_after))]
+            elif call.kind not in ("log", "wait"):
                 self._make(number, call)
 
     def _put(self, key, ino, at_ns, contents, size=0):
@@ -73,15 +83,48 @@ class RecordedJob:
                 write = replace(write, kind=Kind.DELETE, size=now.pop(key).size)
         self._writes[number] = write
 
+    def _checkpoint(self, save):
+        habits, now = self._script.habits, self._now
+        keys = [*habits.files(save), habits.marker_of(label := habits.label(save))]
+        files = tuple(now[key] for key in keys if key in now)
+        pointers = tuple(filter(None, [now.get(habits.home + habits.pointer)]))
+        return WholeSave(label, max(file.mtime_ns for file in files), files, pointers)
+
+    def _loaded(self):
+        """Returns the save from which the job has resumed, as its keeper would know it."""
+        habits = self._script.habits
+        if not (save := habits.resumes_after):
+            return None
+        sizes = {path: one.size or len(one.text) for path, (one, _) in habits.files(save).items()}
+        ends = {
+            "marker": habits.marker_of(habits.label(save)),
+            "pointer": habits.home + habits.pointer,
+        }
+        last = ends.get(habits.end, "")
+        return Precedent(sizes | ({last: 10} if last else {}), last=last)
+
     def decision(self, killed_s):
         writers = {}
         for rank in range(self._script.processes):
             own = tuple(one for one in self._writes.values() if one.writer == (0, rank))
-            life = to_ns(0), None, to_ns(killed_s), signal.SIGKILL
-            writers[0, rank] = Writer((0, rank), rank + 1, "python", *life, writes=own)
+            born_s, ended_s = self._script.born_s.get(rank, 0), self._killed_s.get(rank, killed_s)
+            life = to_ns(born_s), None, to_ns(ended_s), signal.SIGKILL
+            reads = tuple(self._reads[rank].values())
+            loaded = tuple(read.key for read in reads)
+            writers[0, rank] = Writer(
+                (0, rank), rank + 1, "python", *life, loaded, own, reads=reads
+            )
         commit = self._script.habits.rule().get("commit", "")
         job = job_of(writers[0, 0], writers, group_of, commit)
-        decision = decide(job, Facts(group_of=group_of, commit=commit))
+        if commit and self._kept:  # the keeper also finds the commit of the job before
+            files = self._kept[0].files()
+            found = [
+                Commit(one.key, one.mtime_ns, one.size)
+                for one in files
+                if ends_a_save(commit, one.key)
+            ]
+            job = with_saves(job, group_of, commit, found)
+        decision = decide(job, Facts(group_of=group_of, commit=commit, loaded=self._loaded()))
         return with_partners(decision, group_of, to_ns(killed_s)) if decision.writes else decision
 
     def recovered(self, decision):
@@ -94,7 +137,7 @@ class RecordedJob:
                 for key in now
                 if key.endswith("/")
             },
-            own=[],
+            own=self._kept,
             others=[],
             unrecorded=[],
             is_lost=lambda file: False,

@@ -7,7 +7,7 @@ from tests.cluster.generated.habits import SAVES, JobHabits
 from tests.cluster.generated.trees import EMPTY, LOG, SWEEP, Contents, JobCall, after, below
 
 CALL_S = 0.004
-VALIDATION_S, AFTER_FINAL_S = 2, 10
+VALIDATION_S, AFTER_FINAL_S, EXPORT_S, RESTART_S = 2, 10, 20, 10
 
 
 class JobScript:
@@ -17,7 +17,8 @@ class JobScript:
         self.seed, self.pause_s = seed, pause_s
         self._rng = rng = random.Random(f"job {seed}")
         self.habits = habits = JobHabits(rng, has_commit=has_commit, **chosen)
-        self.processes = habits.ranks + habits.samplers
+        self.processes = habits.ranks + habits.samplers + habits.old_ranks + bool(habits.old_ranks)
+        self.born_s = {}  # by process, if it starts later than the script
         self.save_bytes = sum(contents.size for contents, _ in habits.files(1).values())
         self.save_bytes += habits.end_bytes
         self.calls, self._tree, self._now_s = [], {}, 0.0
@@ -28,6 +29,7 @@ class JobScript:
         self._sample()
         self.calls = sorted(map(self._with_phase, self.calls), key=lambda call: call.at_s)
         save = rng.randint(1, SAVES - 1)
+        save = habits.resumes_after + 1 if habits.resumes_after else save
         other_s = rng.choice([self._begins_s[save], self._begins_s[save + 1]])
         self.fails_at_s = rng.uniform(self._ends_s[save], other_s)
         if self.final:
@@ -54,6 +56,11 @@ class JobScript:
             if habits.log:
                 self._call("log", LOG, f"loss {1 / save:.3f}\n".encode())
             self._now_s += self.pause_s / 2
+            if habits.exports:
+                self._write(
+                    f"policy_{save}.pt", habits.weights("policy", save)._replace(save=0, form=".pt")
+                )
+                self._now_s += EXPORT_S
             self._begins_s[save] = self._now_s
             self._swap_best(save, "before")
             self._rotate(save, "before")
@@ -66,6 +73,20 @@ class JobScript:
             self._write("final" + habits.suffix, habits.weights("final", SAVES))
         if "delete" in habits.finale:
             self._remove(*habits.files(SAVES))
+
+    def _resume(self, save):
+        """The job so far is killed. The ranks of the next one load its save, and so does a reader that never writes."""
+        habits = self.habits
+        self.calls = [call._replace(process=habits.ranks + call.process) for call in self.calls]
+        self._now_s += RESTART_S
+        for rank in range(habits.old_ranks):
+            self._call("kill", "", process=habits.ranks + rank)
+        self._now_s += RESTART_S
+        weights = [path for path, (contents, _) in habits.files(save).items() if contents.size]
+        for process in (*range(habits.ranks), self.processes - 1):
+            self.born_s[process] = self._now_s
+            for path in weights[process % len(weights) :] + weights[: process % len(weights)]:
+                self._call("load", path, process=process)
 
     def _save_less(self):
         """Writes only the first part under the name of a further save, and goes on with other work."""
@@ -113,7 +134,7 @@ class JobScript:
             write_files_of(None)
         began_s = self._now_s
         is_late = habits.late_s and save > 1 and self._rng.random() < 0.7
-        for rank in range(habits.ranks - bool(is_late)):
+        for rank in range(habits.ranks_of(save) - bool(is_late)):
             self._now_s = began_s + rank * CALL_S / 4
             write_files_of(rank)
         self._now_s = max(call.at_s for call in self.calls)  # a barrier
@@ -142,6 +163,9 @@ class JobScript:
     def _after_save(self, save):
         habits = self.habits
         self._remove(habits.home + "previous")
+        for path, (contents, _) in habits.files(save, "last").items() if habits.copies else ():
+            if contents.size:
+                self._write(path, contents._replace(save=0))
         if habits.layout == "incremental" and habits.keeps and save > 1:
             self._remove(*sorted(habits.files(save - 1).keys() - habits.files(save).keys()))
         self._rotate(save, "after")
@@ -153,6 +177,8 @@ class JobScript:
             self._save(save)
         if save == habits.waits_after:
             self._call("wait", "")
+        if save == habits.resumes_after:
+            self._resume(save)
 
     def _swap_best(self, save, moment):
         habits = self.habits

@@ -7,7 +7,7 @@ from fs.checkpoints.aside import original_key
 from fs.checkpoints.names import ASIDE
 from fs.storage.base import HIDDEN
 from tests.cluster.generated.oracle import StateOracle
-from tests.cluster.generated.trees import DIRECTORY, UNREADABLE, Contents
+from tests.cluster.generated.trees import DIRECTORY, UNREADABLE, BeingWritten, Contents
 from tests.support.virtual import network
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
@@ -16,9 +16,14 @@ LOSSES = "all", "one", "job", "nothing"
 RULES = "amazon", "ceph"
 VOID_COMPLETION, FALSELY_DURABLE = "completes a void upload", "durable, but not in the bucket"
 FALSELY_SAFE = "a declared save counts before its end"
+HELD_BACK = "a declared save waits for more than its upload"
 DESTROYS, UNNAMED = "whole weights are neither in place nor stored aside", "moves weights unnamed"
 PEERS_FASTER = COPIES_FASTER = 10  # than the store
 RESTART_S, PATIENCE_S = 20, 40
+FAST_UPLOAD, UPLOAD_S = (
+    0.002,
+    4,
+)  # a store that takes this share of a pause has a save after this time
 
 
 def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False, rules="amazon"):
@@ -29,9 +34,9 @@ def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False, ru
 
     async def story(cluster):
         cluster.store.is_like_ceph = rules == "ceph"
-        return await _Play(cluster, script, of_bucket).run(loss, nodes, done, is_one_unit)
+        return await Play(cluster, script, of_bucket).run(loss, nodes, done, is_one_unit)
 
-    views = _run(story, script, nodes, is_traced=is_traced, has_weather=rules == "amazon")
+    views = run_script(story, script, nodes, is_traced=is_traced, has_weather=rules == "amazon")
     oracle = StateOracle(script)
     judged = {
         place: oracle.judge(oracle.identify(found), done, has_lost_files=loss != "job")
@@ -49,7 +54,7 @@ def passing_faults(script, nodes=None, *, is_one_unit=False):
     oracle, faults, nodes = StateOracle(script), set(), nodes or 1
 
     async def story(cluster):
-        store, play, judged = cluster.store, _Play(cluster, script, set()), {}
+        store, play, judged = cluster.store, Play(cluster, script, set()), {}
         store.is_like_ceph = True
 
         def judge():
@@ -65,17 +70,17 @@ def passing_faults(script, nodes=None, *, is_one_unit=False):
         cluster.on_store_request = judge
         await play.run("all", nodes, len(script.calls) - 1, is_one_unit)
 
-    _run(story, script, nodes, is_traced=False)
+    run_script(story, script, nodes, is_traced=False)
     return faults
 
 
-def _run(story, script, nodes, **options):
+def run_script(story, script, nodes, **options):
     rules = [rule] if (rule := script.habits.rule()) else []
     options |= {"cluster": ""} if nodes == 1 else {}
     return run(story, seed=script.seed, has_store=True, rules=rules, **options)
 
 
-class _Play:
+class Play:
     def __init__(self, cluster, script, faults):
         """*faults*: a set, which gets those of the bucket and the keeper."""
         self._cluster, self._script, self._faults = cluster, script, faults
@@ -99,7 +104,8 @@ class _Play:
         await cluster.network.travel()
         cluster.clock.touch()
 
-    async def run(self, loss, count, done, is_one_unit):
+    async def until_failure(self, count, done, is_one_unit=False):
+        """Plays some calls on a number of nodes. Returns those, and the running processes."""
         cluster, script = self._cluster, self._script
         nodes = [await cluster.add() for _ in range(count)]
         for node in nodes:
@@ -109,29 +115,60 @@ class _Play:
         for node in nodes if script.habits.force == "ram" else ():
             node.parts.copies.on_pressure(True, False)
         random.Random(script.seed).shuffle(nodes)
-        processes = [Process(nodes[number % count]) for number in range(script.processes)]
+        early = (number for number in range(script.processes) if number not in script.born_s)
+        processes = {number: Process(nodes[number % count]) for number in early}
         now_s = 0
         for call in script.calls[:done]:
-            await cluster.sleep(call.at_s - now_s)
+            await self._pause(call.at_s - now_s)
             now_s = call.at_s
+            if call.process not in processes:
+                processes[call.process] = Process(nodes[call.process % count])
             self._check_keeper()
             if call.kind == "open" and call.argument.size and "best" not in call.path:
                 self._begun_ns.setdefault(call.argument.save, cluster.clock.time_ns())
             cluster.trace("job:", call.process, call.kind, call.path, call.argument or "")
             await self._make(processes[call.process], call)
             self.done += 1
-        await cluster.sleep(max(0, script.fails_at_s - now_s))
+            if call.kind == "kill":
+                del processes[call.process]
+        await self._pause(max(0, script.fails_at_s - now_s))
         self._check_bucket()
         self._check_keeper()
-        await self._end(loss, nodes, processes)
+        return nodes, processes
+
+    async def run(self, loss, count, done, is_one_unit):
+        cluster, script = self._cluster, self._script
+        nodes, processes = await self.until_failure(count, done, is_one_unit)
+        await self.end(loss, nodes, processes)
         await cluster.sleep(RESTART_S)
         if loss in ("one", "job"):
-            found = await self._read(cluster.reachable()[0])
+            found = await self.read(cluster.reachable()[0])
             if loss == "job" and script.habits.persist == "always":
                 self._check_aside(found)
             return {"mount": found}
         stored = {key: one.data for key, one in cluster.store._objects.items()}
-        return {"store": stored, "new mount": await self._read(await cluster.add(cluster=""))}
+        return {"store": stored, "new mount": await self.read(await cluster.add(cluster=""))}
+
+    async def _pause(self, length_s):
+        """Sleeps. A fast store must get the last declared save early in the pause after it."""
+        script, habits = self._script, self._script.habits
+        if not (
+            habits.is_declared and habits.upload <= FAST_UPLOAD and length_s > script.pause_s / 3
+        ):
+            return await self._cluster.sleep(length_s)
+        await self._cluster.sleep(UPLOAD_S)
+        state, objects = StateOracle(script).states[self.done], self._cluster.store._objects
+        save = script.saves_after(self.done)
+        for path in habits.files(save) if save and habits.load(state) == save else ():
+            is_closed = not any(type(one) is BeingWritten for one in state.values())
+            is_last = all(getattr(one, "save", 0) <= save for one in state.values())
+            if (
+                is_closed
+                and is_last
+                and (path not in objects or objects[path].data != state[path].as_bytes())
+            ):
+                self._faults.add(HELD_BACK)
+        return await self._cluster.sleep(length_s - UPLOAD_S)
 
     def _keeper(self):
         return next(filter(None, (node.parts.keeper for node in self._cluster.reachable())))
@@ -177,13 +214,13 @@ class _Play:
                 if is_wrong and not objects.is_unsure(row.key):
                     self._faults.add(FALSELY_DURABLE)
 
-    async def _end(self, loss, nodes, processes):
+    async def end(self, loss, nodes, processes):
         self._cluster.trace("lost:", loss)
         self._is_slow = False
         for node in {"all": nodes, "one": [processes[self._script.lost_rank].node]}.get(loss, ()):
             node.power_off()
         await self._cluster.sleep(1 if loss == "one" else 0)
-        for process in processes:
+        for process in processes.values():
             await (process.exit() if loss == "nothing" else process.kill())
         for node in nodes if loss == "nothing" else ():
             await node.umount()
@@ -204,6 +241,10 @@ class _Play:
             case "wait":
                 self._check_bucket()
                 assert not (await process.node.ask("wait", "", timeout_s=3000.0)).timed_out
+            case "load":
+                await process.read(path)
+            case "kill":
+                await process.kill()
             case "rename":
                 await process.rename(path, call.argument)
             case "symlink":
@@ -213,7 +254,7 @@ class _Play:
             case _:
                 await process.remove(path)
 
-    async def _read(self, node):
+    async def read(self, node):
         await node.walk()  # starts recoveries
         await self._cluster.sleep(PATIENCE_S)
         found = {}

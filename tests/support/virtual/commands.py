@@ -1,12 +1,17 @@
-"""Runs the code of `ckptfs status` and `ls` against a virtual node. All contents pass the checks of formats."""
+"""Runs the code of `ckptfs status` and `ls` against a virtual node.
 
+Unless a caller asks for reads, all contents pass the checks of formats, and pointers name nothing.
+"""
+
+import contextlib
+import posixpath
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from fs.checkpoints.judge import FileVerdict
+from fs.checkpoints.judge import FileVerdict, judge_file
 from fs.errors import CkptfsError, FsError
-from mount.cli.checkpoints import contents, finder, ls, run_status
+from mount.cli.checkpoints import contents, finder, ls, pointer_check, run_status
 from mount.node.commands.job import Job
 from mount.protocol import client, wire
 from mount.protocol.errors import CommandError
@@ -18,7 +23,28 @@ RUN_DIR = SimpleNamespace(
 NO_THREADS = SimpleNamespace(map=map, shutdown=lambda **options: None)
 
 
-async def _run(node, function):
+def _reading(node):
+    """Yields the patches with which a command reads the files of a node."""
+
+    def read(path):
+        return block_on(node.read, posixpath.normpath(path.removeprefix("/nonexistent/")))
+
+    def text_of(path, is_link=False):
+        return read(path).decode(errors="replace")
+
+    def verdict_of(self, path, entry):
+        try:
+            data = read(path)
+        except OSError as error:
+            return contents.CannotRead(str(error))
+        return judge_file(path, len(data), lambda at, length: data[at : at + length])
+
+    yield mock.patch.object(contents.Contents, "_verdict_of", verdict_of)
+    yield mock.patch.object(finder, "_read_tracker", text_of)
+    yield mock.patch.object(pointer_check, "read_pointer", text_of)
+
+
+async def _run(node, function, *, reads=False):
     def replies(path, request, silence_s):
         try:
             answer = block_on(node._control._execute, wire.encode_request(request), Job())
@@ -31,13 +57,18 @@ async def _run(node, function):
         mock.patch.object(contents.Contents, "_verdict_of", return_value=FileVerdict()),
         mock.patch.object(contents, "ThreadPoolExecutor", return_value=NO_THREADS),
         mock.patch.object(finder, "ThreadPoolExecutor", return_value=NO_THREADS),
+        contextlib.ExitStack() as stack,
     ):
+        for patch in _reading(node) if reads else ():
+            stack.enter_context(patch)
         return await node._call(lambda: run_sync(function))
 
 
-async def status_of(node, path):
+async def status_of(node, path, *, reads=False):
     has_store = node.parts.uploads is not None
-    return await _run(node, lambda: run_status.run_status(RUN_DIR, path, has_store=has_store))
+    return await _run(
+        node, lambda: run_status.run_status(RUN_DIR, path, has_store=has_store), reads=reads
+    )
 
 
 async def rows_of(node, path):

@@ -121,8 +121,10 @@ def test_a_smaller_first_save_stays_and_is_not_called_safe(layout, end):
         await job.play("3s |")
         assert job.is_declared_in_store()
         await job.play("70s")
+        assert not await job.is_safe()
         await job.play(f"{words} 9s")
         assert await tree_of(job.nodes[0]) == job.wanted
+        assert not await job.is_safe()
 
     play(story, layout, nodes, resumes_with=3)
 
@@ -135,6 +137,7 @@ def test_a_shard_that_was_loaded_is_not_owed(layout):
         await job.save_without_last_rank()
         await job.play("3s |")
         assert job.is_declared_in_store()
+        assert not await job.is_safe()
         await job.play("!kill 1:!kill 9s")
         assert await tree_of(job.nodes[0]) == job.wanted
 

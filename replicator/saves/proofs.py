@@ -1,0 +1,165 @@
+"""Says why ckptfs cannot vouch for a save although nothing shows that it is broken. `status` and `ls` then claim less.
+
+Invariants:
+- A doubt changes no upload and no recovery.
+- A checkpoint keeps its doubt in its record and its manifest. So a manifest proves only what a keeper has seen.
+"""
+
+from __future__ import annotations
+
+import itertools
+import posixpath
+from collections.abc import Iterable
+
+from fs.checkpoints.names import is_best
+from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
+from fs.checkpoints.save import UNSEEN, Save
+from fs.checkpoints.vocabulary import is_result
+from fs.metadata.paths import directory_of
+from fs.storage.manifests import Manifest
+from fs.writers.writes import Writer
+from replicator.saves.book import KeptSeries, SeriesBook
+from replicator.saves.evidence.deaths import Deaths
+from replicator.saves.evidence.late_parts import other_parts
+from replicator.saves.site import Names, StoreSide
+
+MAX_BESIDE = 64
+UNFINISHED = "its job may still add files"
+INTERRUPTED = "its writer has died, and nothing shows that it had finished"
+
+
+class Proofs:
+    """Keeps the doubts of the saves in *book*."""
+
+    def __init__(
+        self, book: SeriesBook, names: Names, store: StoreSide | None, deaths: Deaths
+    ) -> None:
+        self._book = book
+        self._names = names
+        self._store = store
+        self._deaths = deaths
+
+    def review(self, series: KeptSeries) -> None:
+        """Renews the doubts of a series that was just judged. A checkpoint without one gets none again."""
+        for save in series.history.current.values():
+            if save.written and (save.doubt or save.checkpoint is None or not save.is_complete):
+                save.doubt = self._doubt_about(series, save)
+            if save.is_complete and save.checkpoint and save.checkpoint.doubt != save.doubt:
+                save.checkpoint = replace(save.checkpoint, doubt=save.doubt)
+
+    def _doubt_about(self, series: KeptSeries, save: Save) -> str:
+        files = save.data() or list(save.written.values())
+        # An evaluator may add a file to a copy. A new fixed name may lie beside old ones.
+        telling = files if save.label else [max(files, key=lambda file: file.mtime_ns)]
+        if save.doubt == UNSEEN and 2 * sum(map(self._was_seen, telling)) <= len(telling):
+            # Another program has copied step_5/ into the store, and may have stopped early.
+            return UNSEEN
+        authors, before = self._book.writers.authors(files), series.history.predecessor_of(save)
+        if authors and all(writer.has_ended_well for writer in authors):
+            return ""
+        if not save.began_ns:
+            # An earlier keeper has watched it.
+            return save.doubt
+        if save.is_committed:
+            # The job has resumed with fewer ranks, or one of them is late.
+            key = save.verdict.key or (before and self._older_part(series, save, before))
+            return f"it has less than the save before, which has {key}" if key else ""
+        if save.is_complete and (before is not None or save.pointers or save.markers()):
+            return ""
+        if max(file.mtime_ns for file in files) <= series.record.accepted_ns:
+            return ""
+        # A first save has nothing to be compared with.
+        return self._doubt_about_writers(authors, has_paused=save.is_complete)
+
+    def _doubt_about_writers(self, authors: list[Writer], *, has_paused: bool) -> str:
+        unfinished = [
+            one for one in authors if not one.has_ended_well and not one.is_status_unknown
+        ]
+        if not all(map(self._deaths.is_running, unfinished)):
+            return INTERRUPTED
+        return UNFINISHED if unfinished and not has_paused else ""
+
+    def _older_part(self, series: KeptSeries, save: Save, before: Save) -> str:
+        """Returns a file of rank_2/, if that was saved with *before* and not with its successor."""
+        margin_ns = (save.saved_ns - before.saved_ns) / 2
+        for part in other_parts(self._book, series):
+            last = part.history.current.get("")
+            if last and last.written and abs(last.saved_ns - before.saved_ns) < margin_ns:
+                return min(last.written)
+        return ""
+
+    def _was_seen(self, file: SavedFile) -> bool:
+        """Returns whether a version was written through this mount."""
+        is_found = self._store is not None and self._store.has(file)
+        return not is_found or bool(self._book.writers.authors([file]))
+
+    async def doubts(self, keys: Iterable[str]) -> dict[str, str]:
+        """Returns the doubts about the saves that have these weights, by key. Raises StoreError."""
+        doubts, manifests = {}, dict[str, Manifest | None]()
+        for file in filter(None, map(self._names.find, keys)):
+            place = self._book.locate(file.key)
+            series = self._book.series.get(place.series) if place else None
+            save = series.history.current.get(place.label) if series and place else None
+            if save is None or file.key not in save.listing.files:
+                doubt = self._doubt_without_save(file)
+            elif deleted := save.written.keys() - save.listing.files.keys():
+                doubt = f"{min(deleted)} was deleted since"
+            else:
+                doubt = (
+                    self._doubt_about(series, save)
+                    if series and save.doubt and save.written
+                    else ""
+                )
+            is_found = not self._was_seen(file)
+            if is_found and is_best(posixpath.basename(file.key)):
+                # A rule may have deleted all other saves.
+                doubt = doubt or "it is a best model, and jobs usually resume from other files"
+            elif is_found and doubt in ("", UNSEEN) and place and self._store is not None:
+                # The keeper reads a series only when it changes.
+                if place.series not in manifests:
+                    manifests[place.series] = await self._store.manifest_of(place.series)
+                if (manifest := manifests[place.series]) and _lists(manifest, file):
+                    doubt = await self._doubt_by(manifest)
+            if doubt:
+                doubts[file.key] = doubt
+        return doubts
+
+    def _doubt_without_save(self, file: SavedFile) -> str:
+        """Judges an old checkpoint, or files whose names form no series."""
+        if not self._was_seen(file):
+            return UNSEEN
+        authors = self._book.writers.authors([file])
+        has_paused = self._names.now_ns() - file.mtime_ns >= self._book.settle_ns
+        has_gone_on = any(
+            write.is_data and write.began_ns > file.mtime_ns + self._book.settle_ns
+            for author in authors
+            for write in author.writes
+        )
+        return (
+            ""
+            if has_gone_on or self._book.group_of(file.key)
+            else self._doubt_about_writers(authors, has_paused=has_paused)
+        )
+
+    async def _doubt_by(self, manifest: Manifest) -> str:
+        listed = {one.path for one in (*manifest.files, *manifest.pointers)}.difference(
+            manifest.carried
+        )
+        needed = listed.union(manifest.beside)
+        for directory in sorted(set(map(directory_of, needed))):
+            needed -= {entry.key for entry in await self._names.entries(directory)}
+        return f"{min(needed)} was deleted since" if needed else manifest.doubt
+
+
+def _lists(manifest: Manifest, file: SavedFile) -> bool:
+    return any(
+        (one.path, one.size, one.mtime_ns) == (file.key, file.size, file.mtime_ns)
+        for one in manifest.files
+    )
+
+
+def files_beside(record: SeriesRecord, checkpoint: WholeSave) -> tuple[str, ...]:
+    """Returns the keys that a job has saved with a checkpoint outside its series, such as state.json above actor/."""
+    files = record.companions.get(checkpoint.saved_ns, ())
+    keys = (file.key for file in files if not (file.key.endswith("/") or is_result(file.key)))
+    return tuple(itertools.islice(keys, MAX_BESIDE))
