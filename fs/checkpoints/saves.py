@@ -344,13 +344,7 @@ class SaveHistory:
         if save.is_committed or save.markers() or save is facts.finished:
             return True
         is_followed = save is not self.saves[-1]
-        break_ns, _ = save.longest_break()
-        wait_ns = min(break_ns // BREAK_RATIO, self._settle_ns)
-        if save.changed_ns - save.last_ns > SAME_WRITE_NS:
-            wait_ns = self._settle_ns  # no keeper has watched it, and its job may be dead
-        may_be_two = self.is_fixed and self._is_break(break_ns) and not is_followed
-        may_be_two |= not is_followed and self.is_out_of_order(save)
-        if may_be_two and not self._has_paused(save, facts, wait_ns):
+        if not is_followed and self._may_be_two_halves(save, facts):
             return False
         is_alike = predecessor and not predecessor.markers() and self._covers(save, predecessor)
         if is_alike and not (self.is_fixed and self.missing_names(save)):
@@ -360,6 +354,20 @@ class SaveHistory:
             if has_ended or self._has_paused(save, facts, self._settle_ns):
                 return True
         return facts.now_ns - save.changed_ns >= PATIENCE_NS and not facts.has_silent_writer
+
+    def _may_be_two_halves(self, save: Save, facts: Circumstances) -> bool:
+        """Returns whether the newest fixed names may be the end of one save and the beginning of the next."""
+        break_ns, _ = save.longest_break()
+        # A job died after model.pt. A minute later, the next one has begun with optim.pt.
+        has_break = self.is_fixed and self._is_break(break_ns)
+        # Or the store has optim.pt of step 4, and model.pt of step 5.
+        if not (has_break or self.is_out_of_order(save)):
+            return False
+        if save.changed_ns - save.last_ns > SAME_WRITE_NS:
+            # No keeper has watched it, and its job may be dead.
+            return not self._has_paused(save, facts, self._settle_ns)
+        # The rest of a second save would follow much sooner than the break has lasted.
+        return not self._has_paused(save, facts, min(break_ns // BREAK_RATIO, self._settle_ns))
 
     def _covers(self, save: Save, predecessor: Save) -> bool:
         """Returns whether a save has as many and as large files. Beside fixed names, exports do not count."""
