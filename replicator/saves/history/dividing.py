@@ -14,7 +14,6 @@ import statistics
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 
-from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.names import without_ranks
 from fs.checkpoints.rhythm import Rhythm
@@ -23,6 +22,8 @@ from fs.writers.bursts import (
     MIN_PAUSE_NS,
     TURN_SHARE,
     Burst,
+    _are_equal,
+    _between_pauses,
     count_saves,
     saves_of,
     under_final_names,
@@ -43,10 +44,6 @@ def patience_ns(trained_ns: int) -> int:
     rhythm = Rhythm(-trained_ns / 1e9, SETTLE_NS / 1e9)
     rhythm.note_weights("", "", 0.0)
     return int(rhythm.first_until_s() * 1e9)
-
-
-def are_equal(sizes: list[int], others: list[int]) -> bool:
-    return covers(sizes, others) and covers(others, sizes)
 
 
 # jobs
@@ -121,10 +118,9 @@ def saves_in(
     writes: list[Write], writers: Writers, group_of: GroupOf, commit: str, *, has_first: bool
 ) -> list[Burst]:
     """Returns the saves of a job, the oldest first. *has_first*: *writes* reach back to its start."""
-    declared = declared_saves(writes, group_of, commit)
-    saves = [part for save in declared for part in _apart_from_best(save, group_of)]
+    saves = declared_saves(writes, group_of, commit)
     saves = saves or _guessed_saves(writes, writers, group_of, has_first=has_first)
-    return [save for save in saves if save.large]
+    return [part for save in saves for part in _apart_from_best(save, group_of) if part.large]
 
 
 def _guessed_saves(
@@ -139,8 +135,7 @@ def _guessed_saves(
             saves[-1] = _joined([saves[-1], burst])
         else:
             saves.append(burst)
-    saves = [part for save in saves for part in _apart_from_strangers(save, writers, group_of)]
-    return [part for save in saves for part in _apart_from_best(save, group_of)]
+    return [part for save in saves for part in _apart_from_strangers(save, writers, group_of)]
 
 
 def _joined(bursts: list[Burst]) -> Burst:
@@ -185,31 +180,18 @@ def _in_slots(bursts: list[Burst], group_of: GroupOf) -> list[Burst]:
         return bursts
     pauses_ns = (new.began_ns - old.ended_ns for old, new in itertools.pairwise(bursts))
     turn_ns = max(MIN_PAUSE_NS, TURN_SHARE * statistics.median_high(pauses_ns))
-    slots = [slot for burst in bursts for slot in _between_pauses(burst, turn_ns)]
+    slots: list[Burst] = []
+    for burst in bursts:
+        parts = (Burst(part, burst.large_roles) for part in _between_pauses(burst.writes, turn_ns))
+        own = [part for part in parts if part.large]
+        slots += own if len(own) > 1 else [burst]
     slots.sort(key=lambda slot: slot.began_ns)
     weights = (
         [write for write in slot.large if not is_best_copy(write.key, group_of)]
         for slot in slots[:-1]  # the last one may be unfinished
     )
-    are_slots = all(
-        are_equal([write.size for write in old], [write.size for write in new])
-        and {write.writer for write in old} == {write.writer for write in new}
-        for old, new in itertools.pairwise(filter(None, weights))
-    )
+    are_slots = all(_are_equal(old, new) for old, new in itertools.pairwise(filter(None, weights)))
     return slots if are_slots else bursts
-
-
-def _between_pauses(burst: Burst, pause_ns: float) -> list[Burst]:
-    """Splits a burst at long pauses between its weights."""
-    parts: list[list[Write]] = [[]]
-    ended_ns = burst.began_ns
-    for write in burst.writes:
-        if write.began_ns - ended_ns >= pause_ns:
-            parts.append([])
-        parts[-1].append(write)
-        ended_ns = max(ended_ns, write.ended_ns)
-    slots = [slot for part in parts if (slot := Burst(part, burst.large_roles)).large]
-    return slots if len(slots) > 1 else [burst]
 
 
 def _apart_from_strangers(burst: Burst, writers: Writers, group_of: GroupOf) -> list[Burst]:

@@ -8,11 +8,11 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from fs.checkpoints.completeness import role_of
+from fs.checkpoints.completeness import covers, role_of
 from fs.checkpoints.records import replace
 from fs.checkpoints.vocabulary import is_optimizer
 from fs.writers.bursts import MIN_PAUSE_NS, TURN_SHARE
-from replicator.saves.history.dividing import are_equal, patience_ns
+from replicator.saves.history.dividing import patience_ns
 from replicator.saves.history.events import RunHistory, SaveEvent
 
 
@@ -157,7 +157,8 @@ def _continues(
         return False  # export/ comes at times of its own
     # The time before a job's first save includes its start-up, so the usual pause decides.
     is_turn = pause_ns >= TURN_SHARE * statistics.median_high(before[0].pauses_ns or [trained_ns])
-    if is_turn and more > 1 and are_equal([own.size], [sum(habit.size for habit in before)]):
+    sizes = [own.size], [sum(habit.size for habit in before)]
+    if is_turn and more > 1 and covers(*sizes) and covers(*reversed(sizes)):
         return False  # slot_a/ and slot_b/ are written in turns
     return fewer > 1 or pause_ns <= patience_ns(trained_ns)
 

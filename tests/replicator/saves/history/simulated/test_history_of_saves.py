@@ -85,6 +85,7 @@ OTHER_WORK = {
     "one job after the other": ("zz1.pt !0 1s zz2.pt !0 1s zz3.pt !0", 3, None),
     "ranks with their own names": (saves("actor.pt 1:critic.pt"), 3, 10),
     "a validation": (saves("step_#/model.pt 12s step_#/preds.npz step_#/eval.json"), 3, 22),
+    "a validation before best.pt": (saves("last.pt 12s best.pt", pause_s=30), 6, 42),
     "a score of any name": (saves("step_#/model.pt 12s step_#/fid.json"), 3, 22),
     "a directory for each epoch": (
         saves("epoch_#/args.json 12s epoch_#/model.pt", pause_s=0),
@@ -139,6 +140,21 @@ def test_quick_saves_in_slots_stay_apart(name, turns):
 def test_equal_parts_of_a_quick_save_are_no_slots(words):
     costs = told(f"3s {saves(words, pause_s=3)}").saves
     assert (costs.count, costs.total_s) == pytest.approx((3, 3), abs=0.1)
+
+
+SHARDS = "1:step_#.tmp/a_1.pt 2:step_#.tmp/a_2.pt"
+SHARED = {
+    "one cp after the other": "#1:^0 #1:model.pt #1:!0 3s #2:^0 #2:optim.pt #2:!0",
+    "a slow rank with its own name": "step_#/actor.pt 3s 1:step_#/critic.pt",
+    "a marker of another process": "1:step_#/a_1.pt 2:step_#/a_2.pt 3s step_#/meta.json",
+    "a rename by another process": f"{SHARDS} 3s step_#.tmp>step_#",
+}
+
+
+@pytest.mark.parametrize("name", mostly_long(SHARED, "a rename by another process"))
+def test_processes_that_take_turns_make_one_save(name):
+    costs = told(saves(SHARED[name], pause_s=30)).saves
+    assert (costs.count, costs.total_s) == pytest.approx((3, 9), abs=0.1)
 
 
 TENS = saves("step_#0.pt", (1, 2), 1)
