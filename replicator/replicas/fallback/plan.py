@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import bisect
+import itertools
 import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -145,43 +146,27 @@ def find_units(files: Iterable[File]) -> list[Unit]:
 
 def _find_saves(files: list[File]) -> list[Unit]:
     """Groups files by the times of their writes, such as actor.npy, critic.npy and step.json."""
-    bursts: list[list[File]] = []
-    ends_ns: list[int] = []
-    for file in sorted((file for file in files if file.is_data), key=lambda file: file.began_ns):
-        if not bursts or file.began_ns > ends_ns[-1]:
-            bursts.append([])
-            ends_ns.append(0)
-        bursts[-1].append(file)
-        ends_ns[-1] = max(ends_ns[-1], file.closed_ns + BURST_GAP_NS)
-    alone = []
+    large = sorted((file for file in files if file.is_data), key=lambda file: file.began_ns)
+    save_of = {file.key: [file] for file in large}
+    latest: dict[object, File] = {}  # of all files (None), by process, and by role
+    for file in large:
+        # A slow save has longer gaps: within one process, and between ranks (part_0.npy, part_1.npy).
+        process = file.write.writer if file.write else arena_of(file.record.version)
+        gaps_ns = {None: BURST_GAP_NS, process: SAVE_GAP_NS, role_in_job(file.key): SAVE_GAP_NS}
+        for tie, gap_ns in gaps_ns.items():
+            before = latest.get(tie, file)
+            save, own = save_of[before.key], save_of[file.key]
+            if save is not own and file.began_ns - before.closed_ns <= gap_ns:
+                save += own
+                save_of |= {member.key: save for member in own}
+            latest[tie] = max(before, file, key=lambda one: one.closed_ns)
+    ends_ns = list(itertools.accumulate((file.closed_ns + BURST_GAP_NS for file in large), max))
     for file in (file for file in files if not file.is_data):
-        position = bisect.bisect_left(ends_ns, file.closed_ns)
-        if position < len(bursts) and bursts[position][0].began_ns - BURST_GAP_NS <= file.closed_ns:
-            bursts[position].append(file)
-        else:
-            alone.append([file])
-    return [Unit(members) for members in _join_bursts(bursts) + alone]
-
-
-def _join_bursts(bursts: list[list[File]]) -> list[list[File]]:
-    """Joins the bursts of a slow save: those of one process, and those of ranks (part_0.npy, part_1.npy)."""
-    saves = dict(enumerate(bursts))
-    save_of: dict[str, int] = {}  # by key
-    latest: dict[object, File] = {}  # by process, and by role
-    for position, burst in enumerate(bursts):
-        large, joined = [file for file in burst if file.is_data], {position}
-        save_of |= {file.key: position for file in large}
-        for file in large:
-            process = file.write.writer if file.write else arena_of(file.record.version)
-            for tie in (process, role_in_job(file.key)):
-                if tie in latest and file.began_ns - latest[tie].closed_ns <= SAVE_GAP_NS:
-                    joined.add(save_of[latest[tie].key])
-                latest[tie] = file
-        first, *others = sorted(joined)
-        for other in others:
-            save_of |= {file.key: first for file in saves[other]}
-            saves[first] += saves.pop(other)
-    return list(saves.values())
+        at = bisect.bisect_left(ends_ns, file.closed_ns)
+        is_near = at < len(large) and large[at].began_ns - BURST_GAP_NS <= file.closed_ns
+        save_of[file.key] = save_of[large[at].key] if is_near else []
+        save_of[file.key].append(file)
+    return [Unit(save) for key, save in save_of.items() if key == save[0].key]
 
 
 def plan_synced(files: Iterable[File], lost: Contents) -> Contents:
