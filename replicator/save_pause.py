@@ -23,6 +23,7 @@ import trio
 
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import NAMES_CACHED, is_temporary, recognise
+from fs.checkpoints.shares import is_state
 from fs.metadata.paths import ObjectKeys
 
 PAUSE_S = 3.0
@@ -30,20 +31,16 @@ LOOK_S = 0.05
 GAP_S = 1.0  # between two pauses, at least: another node repeats its request sooner
 GROWTH_BYTES, QUIET_S = 2 << 20, 0.2  # a slower writer leaves most of its core to others
 CHUNKS, CHUNKS_S = 4, 1.0  # files of that size within this time, each too quick to be seen growing
-# Data sets end in .bin, .h5 or .npz too, so these need a word. safetensors first writes .tmpAb3xYz.
-_SAVE_NAME = re.compile(
-    r"(?<![a-z])(?:checkpoint|ckpt|model|weights|params|variables|states?|optim(?:izer)?|scheduler"
-    r"|pth?|safetensors|distcp|keras|nemo|pdparams|pdopt)(?![a-z])|^\.tmp[0-9a-z]{6}$",
-    re.IGNORECASE,
-)
+_TEMPORARY_END = re.compile(r"[-_.](?:te?mp|part|incomplete)[^/]*$|~$")
+_SAFETENSORS = re.compile(r"\.tmp[0-9A-Za-z]{6}")  # safetensors first writes .tmpAb3xYz
 
 
 @functools.lru_cache(NAMES_CACHED)
 def is_named_like_save(key: str) -> bool:
     """Returns True for step_5/0.bin, last.pt.tmp and checkpoint.tmp/0.bin, but not for checkpoints/cache.arrow."""
     *directories, name = key.split("/")
-    names = name, *filter(is_temporary, directories)
-    return any(map(_SAVE_NAME.search, names)) or recognise(key) is not None
+    keys = key, _TEMPORARY_END.sub("", key), *filter(is_temporary, directories)
+    return any(map(is_state, keys)) or bool(_SAFETENSORS.fullmatch(name) or recognise(key))
 
 
 class _Growth(NamedTuple):

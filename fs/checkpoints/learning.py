@@ -48,7 +48,9 @@ MAX_STEP = 10**9  # larger numbers are times
 SIZE_TOLERANCE = 0.1
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
-_SAVE = re.compile(r"checkpoints?|ckpts?|chkpn?ts?|snap(?:shot)?s?|save[ds]?|states?|updates?")
+_SAVE = re.compile(
+    r"checkpoints?|ckpts?|chkpn?ts?|cpt|chk|snap(?:shot)?s?|save[ds]?|states?|updates?"
+)
 _STATE = re.compile(
     rf"{_SAVE.pattern}|models?|weights?|params?|net|network|opt|optim|optimi[sz]er|ema|lora|adapter"
     r"|policy|agent|actor|critic|generator|discriminator|keras|steps|iters"

@@ -11,8 +11,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import role_of
+from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_rank_directory
-from fs.checkpoints.vocabulary import has_weights_suffix, is_log, is_result
+from fs.checkpoints.vocabulary import is_result
 
 _STATE = re.compile(
     r"checkpoint|ckpt|snapshot|restart|resume|optim|distcp"
@@ -70,12 +72,10 @@ def name_of(key: str) -> str:
 
 def is_state(key: str) -> bool:
     """Returns whether a file is named like a save: ckpt.pt and md.cpt, but not train.bin or data/shard_0.pt."""
-    if is_log(key) or is_result(key):
-        return False
-    name = name_of(key)
-    if has_weights_suffix(key):
-        return bool(_STATE.search(key) or _MODEL.search(name) or not _INPUT.search(key))
-    return bool(_STATE.search(name) or _MODEL.search(name))
+    kind, name = kind_of(key), name_of(key)
+    has_word = is_named_like_state(name) or _STATE.search(name) or _MODEL.search(name)
+    is_weights = kind is WEIGHTS and (_STATE.search(key) or not _INPUT.search(key))
+    return bool(has_word or is_weights) and kind is not LOG and not is_result(key)
 
 
 def may_be_export(key: str) -> bool:

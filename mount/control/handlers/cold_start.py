@@ -20,7 +20,6 @@ from fs.cache.downloads.partial_file import IDLE_FILES_KEPT
 from fs.cache.hedged_request import CHECK_S
 from fs.cache.prefetch import FileRange, Prefetcher, part_of
 from fs.checkpoints.kinds import LOG, kind_of
-from fs.checkpoints.shares import is_state
 from fs.errors import CkptfsError, FsError
 from fs.policy.resume_search import LARGE_BYTES, ResumeSearch, StoredSave
 from fs.threads import for_each, run_in_thread
@@ -189,4 +188,4 @@ class StartPrefetch:
         )
         # tokenizer.model is a vocabulary, which jobs write at their start
         stems = (key.removesuffix(".model") for key in keys)
-        return any(is_named_like_save(stem) or is_state(stem) for stem in stems)
+        return any(map(is_named_like_save, stems))

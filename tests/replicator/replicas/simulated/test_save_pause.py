@@ -5,6 +5,8 @@ import itertools
 import pytest
 import trio
 
+from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.shares import is_state
 from replicator.save_pause import GROWTH_BYTES, PAUSE_S, is_named_like_save
 from tests.support.virtual.cluster import run
 
@@ -128,6 +130,18 @@ def test_only_the_names_of_saves_cause_a_pause():
     others = """checkpoints/cache.arrow cache-00001-of-00008.arrow data/train.bin features.h5
         shard-000012.tar data/tmp_k3j9a_x blobs/0123abcd.incomplete traj.xtc""".split()
     assert list(filter(is_named_like_save, saves + others)) == saves
+
+
+def test_pause_prefetch_and_recovery_agree_on_names():
+    saves = "lora.bin md.cpt water.chk policy.pkl params.npy gen.pth last.ckpt".split()
+    others = "train.bin features.h5 preds.npz traj.xtc train.log data/shard_0.pt".split()
+    for is_save in (is_named_like_save, is_state, is_named_like_state):
+        assert list(filter(is_save, saves + others)) == saves, is_save.__name__
+
+
+@pytest.mark.parametrize("name", ["gen.pt.tmp", "gen.pt.tmp.4711", "gen.tmp.pt", "gen.pt.part"])
+def test_weights_under_a_temporary_name_cause_a_pause(name):
+    assert is_named_like_save(f"run/{name}")
 
 
 @pytest.mark.parametrize("cause", ["", "spare cores", "fsync", "drain"])
