@@ -629,9 +629,9 @@ def _in_turns(rounds: list[list[Write]]) -> list[list[Write]]:
         new[0].began_ns - max(write.ended_ns for write in old)
         for old, new in itertools.pairwise(rounds)
     )
-    divided = [_between_pauses(files, max(MIN_TURN_NS, TURN_SHARE * turn_ns)) for files in rounds]
+    divided = [between_pauses(files, max(MIN_TURN_NS, TURN_SHARE * turn_ns)) for files in rounds]
     first, *others = max(divided[:-1], key=len)
-    if others and all(_are_equal(first, other) for other in others):
+    if others and all(are_equal(first, other) for other in others):
         return [slot for slots in divided for slot in slots]
     return []
 
@@ -640,7 +640,7 @@ def _distance_ns(write: Write, others: list[Write]) -> int:
     return min(max(write.began_ns - one.ended_ns, one.began_ns - write.ended_ns) for one in others)
 
 
-def _between_pauses(writes: list[Write], pause_ns: float) -> list[list[Write]]:
+def between_pauses(writes: list[Write], pause_ns: float) -> list[list[Write]]:
     parts, busy_ns = [[writes[0]]], writes[0].ended_ns
     for write in writes[1:]:
         if write.began_ns - busy_ns >= pause_ns:
@@ -650,7 +650,7 @@ def _between_pauses(writes: list[Write], pause_ns: float) -> list[list[Write]]:
     return parts
 
 
-def _are_equal(slot: list[Write], other: list[Write]) -> bool:
+def are_equal(slot: list[Write], other: list[Write]) -> bool:
     """Returns whether the same processes have written files of the same sizes. A slow rank is no slot."""
     sizes, other_sizes = [write.size for write in slot], [write.size for write in other]
     is_alike = covers(sizes, other_sizes) and covers(other_sizes, sizes)

@@ -22,8 +22,8 @@ from fs.writers.bursts import (
     MIN_PAUSE_NS,
     TURN_SHARE,
     Burst,
-    _are_equal,
-    _between_pauses,
+    are_equal,
+    between_pauses,
     count_saves,
     saves_of,
     under_final_names,
@@ -182,7 +182,7 @@ def _in_slots(bursts: list[Burst], group_of: GroupOf) -> list[Burst]:
     turn_ns = max(MIN_PAUSE_NS, TURN_SHARE * statistics.median_high(pauses_ns))
     slots: list[Burst] = []
     for burst in bursts:
-        parts = (Burst(part, burst.large_roles) for part in _between_pauses(burst.writes, turn_ns))
+        parts = (Burst(part, burst.large_roles) for part in between_pauses(burst.writes, turn_ns))
         own = [part for part in parts if part.large]
         slots += own if len(own) > 1 else [burst]
     slots.sort(key=lambda slot: slot.began_ns)
@@ -190,7 +190,7 @@ def _in_slots(bursts: list[Burst], group_of: GroupOf) -> list[Burst]:
         [write for write in slot.large if not is_best_copy(write.key, group_of)]
         for slot in slots[:-1]  # the last one may be unfinished
     )
-    are_slots = all(_are_equal(old, new) for old, new in itertools.pairwise(filter(None, weights)))
+    are_slots = all(are_equal(old, new) for old, new in itertools.pairwise(filter(None, weights)))
     return slots if are_slots else bursts
 
 

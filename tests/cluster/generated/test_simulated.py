@@ -3,6 +3,7 @@
 import pytest
 
 from replicator.writeback.cutting.cuts import Cuts
+from tests.cluster.generated import claims
 from tests.cluster.generated.habits import (
     ERROR,
     FORCES,
@@ -12,7 +13,7 @@ from tests.cluster.generated.habits import (
     special_habits,
 )
 from tests.cluster.generated.script import JobScript
-from tests.cluster.generated.simulated import LOSSES, simulate
+from tests.cluster.generated.simulated import FAST_UPLOAD, HELD_BACK, LOSSES, simulate
 from tests.support.tiers import mostly_long
 
 pytestmark = pytest.mark.slow
@@ -92,3 +93,24 @@ def test_a_job_of_a_sweep_resumes_although_no_quiet_cut_has_a_save(monkeypatch):
     assert (found["store"].loads, found["new mount"].loads) == (ERROR, 3)
     assert "config.yaml" in quiet
     assert not {path for save in (1, 2, 3) for path in script.habits.files(save)} & {*quiet}
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    mostly_long([(kind, seed) for kind in SPECIAL[3:] for seed in range(1, 12, 2)], ("resized", 1)),
+)
+def test_a_declared_save_waits_only_for_its_upload(kind, seed):
+    habits = special_habits(kind, seed) | {"upload": FAST_UPLOAD, "samplers": 0, "size": 140_000}
+    script = JobScript(seed, **{"has_commit": seed % 4 == 1} | habits)
+    script.stop = script.ends[-1]
+    assert HELD_BACK not in simulate(script, "job")["mount"].faults
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    mostly_long(
+        [(kind, seed) for kind in claims.KINDS for seed in range(20)], ("deleted", 0), ("copied", 1)
+    ),
+)
+def test_status_calls_nothing_safe_that_does_not_load(kind, seed):
+    assert claims.claim(kind, seed) != claims.WRONGLY_SAFE

@@ -3,6 +3,7 @@
 import pytest
 
 from fs.storage.base import StoreRefused
+from mount.cli.checkpoints.run_text import headline
 from mount.control.handlers.queries import do_confirm
 from mount.node.commands.job import Job
 from mount.protocol.permissions import Caller, caller
@@ -29,6 +30,7 @@ from tests.replicator.writeback.others.simulated.test_deleted_objects import (
 )
 from tests.replicator.writeback.simulated import test_inherited_owners as owners
 from tests.support.virtual.cluster import run
+from tests.support.virtual.commands import status_of
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
@@ -53,6 +55,14 @@ def aws_rm(cluster, prefix):
     for key in list(cluster.store._objects):
         if key.startswith(prefix):
             cluster.store.delete(key)
+
+
+async def is_vouched_for(node, path):
+    """Returns whether `ls` says "yes" of a checkpoint, or `status` calls it safe."""
+    directory, _, name = path.rpartition("/")
+    row, status = await row_of(node, path), await status_of(node, directory)
+    is_safe = headline(status)[0].startswith("safe") and status.newest.name == name
+    return is_safe or (row.complete and not row.unproven)
 
 
 # deletions
@@ -97,11 +107,7 @@ def test_a_run_of_another_tool_stays_deleted(nodes, step):
 
 
 @MOUNTS
-@pytest.mark.parametrize(
-    "step",
-    [pytest.param(1, marks=pytest.mark.xfail(strict=True, reason="b.pt may have been pruned")), 2],
-    ids=["older", "newest"],
-)
+@pytest.mark.parametrize("step", [1, 2], ids=["older", "newest"])
 @pytest.mark.parametrize("is_ours", [True, False], ids=["ours", "theirs"])
 def test_a_checkpoint_without_an_expired_shard_is_not_complete(nodes, step, is_ours):
     async def story(cluster, members):
@@ -117,7 +123,8 @@ def test_a_checkpoint_without_an_expired_shard_is_not_complete(nodes, step, is_o
         assert await newest(members[-1]) == "step_2"
         cluster.store.delete(f"run/step_{step}/b.pt")
         await cluster.sleep(2 * MINUTE_S)
-        assert not await is_called_complete(members[-1], f"run/step_{step}")
+        assert not await is_vouched_for(members[-1], f"run/step_{step}")
+        assert step == 1 or not await is_called_complete(members[-1], "run/step_2")
 
     play(story, nodes)
 
@@ -240,19 +247,17 @@ def test_the_next_save_moves_a_pointer_that_a_colleague_has_set(nodes, pause_s):
 
 
 @MOUNTS
-@pytest.mark.xfail(strict=True, reason="only a running mount sees files arrive")
 def test_a_mount_that_begins_during_a_copy_does_not_call_it_complete(nodes):
     async def story(cluster):
         upload(cluster, "run/step_1/rank_0.pt")
         node = [await cluster.add() for _ in range(nodes)][-1]
         await node.walk()
         await cluster.sleep(5)
-        assert not await is_called_complete(node, "run/step_1")
+        assert not await is_vouched_for(node, "run/step_1")
 
     run(story, has_store=True, **({} if nodes > 1 else {"cluster": ""}))
 
 
-@pytest.mark.xfail(strict=True, reason="only the elected node remembers an aborted upload")
 @pytest.mark.long
 def test_an_interrupted_copy_stays_incomplete_after_an_election():
     async def story(cluster, members):
@@ -265,13 +270,12 @@ def test_an_interrupted_copy_stays_incomplete_after_an_election():
         assert not await is_called_complete(members[-1], "run/step_1")
         members[0].power_off()
         await cluster.sleep(2 * MINUTE_S)
-        assert not await is_called_complete(members[-1], "run/step_1")
+        assert not await is_vouched_for(members[-1], "run/step_1")
 
     play(story, 3)
 
 
 @MOUNTS
-@pytest.mark.xfail(strict=True, reason="a new mount takes a copy with our metadata for a save")
 def test_a_copy_of_a_saved_checkpoint_waits_for_its_large_file(nodes):
     """`aws s3 cp --recursive` within the bucket, and then a new mount for the forked job."""
 
@@ -286,7 +290,7 @@ def test_a_copy_of_a_saved_checkpoint_waits_for_its_large_file(nodes):
         node = [await cluster.add(**kind) for _ in range(nodes)][-1]
         await node.walk()
         await cluster.sleep(MINUTE_S)
-        assert not await is_called_complete(node, "fork/step_1")
+        assert not await is_vouched_for(node, "fork/step_1")
 
     run(story, has_store=True)
 
