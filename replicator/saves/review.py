@@ -307,6 +307,8 @@ class Reviewer:
         candidates = without_damaged(self._book, self._names, series, candidates, self.is_stored)
         is_new = bool(candidates) and candidates[0] not in (record.ram.safe, record.store.safe)
         series.wait_for_part(None)
+        if is_new and record.parts:
+            await self._site.catch_up_writers()  # only they show that another part is due
         if is_new and store is not None:
             learn_parts(self._book, series)
         awaits_part = is_new and self._awaits_part(series)

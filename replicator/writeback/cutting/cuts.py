@@ -209,6 +209,9 @@ class Cuts:
             first_s = unit.rhythm.weights_s if is_guess else math.inf
             return CutChoice(is_whole=not signs.flawed, first_s=first_s)
         deadline_s = unit.since_s + self._patience_s(unit, signs, awaited)
+        if not self._must_force(name):
+            # The store may have the only whole version of a file that a death has just closed.
+            deadline_s = max(deadline_s, signs.torn_s + SHORT_S)
         if now_s < deadline_s:
             next_s = now_s + LOOK_S if signs.writing else until_s
             return CutChoice(max(min(next_s, deadline_s) - now_s, MIN_WAIT_S))

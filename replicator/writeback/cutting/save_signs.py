@@ -59,8 +59,13 @@ class SaveSigns:
         began_ns = min([*(one.began_ns for one in writes), *closed_ns], default=0)
         self.writing = [one for one in writing if self._may_be_of_save(one, began_ns)]
         self._is_running = any(not writer.ended_ns for writer in self._authors)
-        is_closed_by_death = any(write.is_open for write in writes)
-        self.has_deaths = is_closed_by_death or any(one.deaths for one in self.series)
+        # When a death has closed a file. The news of that death can come later than the file.
+        dead = filter(None, (book.writers.get(one.writer) for one in writes if one.is_open))
+        times_s = (time_of(one.ended_ns) if one.ended_ns else rhythm.weights_s for one in dead)
+        self.torn_s = max(times_s, default=-math.inf)
+        self.has_deaths = any(one.is_open for one in writes) or any(
+            one.deaths for one in self.series
+        )
 
     def _may_be_of_save(self, file: OpenWriter, began_ns: int) -> bool:
         """Returns False for features.h5, which stays open beside the saves."""
@@ -137,11 +142,15 @@ class SaveSigns:
             one.reads and time_of(one.born_ns) > rhythm.previous_s - QUIET_S for one in authors
         )
         is_first = has_resumed and any(write.is_data for one in authors for write in one.writes)
+        is_declared = self._has_declared_save()
         if not (is_first or self._has_started_over()):  # else it may differ from the job before
-            yield rhythm.unfinished_until_s(is_whole=self._has_declared_save())
+            yield rhythm.unfinished_until_s(is_whole=is_declared)
         for one in self.flawed:
             if one.history.changed_ns > one.record.accepted_ns:
-                wait_s = self._settle_s if _lacks_much(one, may_have_fewer=is_first) else SHORT_S
+                # A guess about a copy in last/ does not hold up the declared save before it.
+                may_wait = not is_declared or one.history.saves[-1].verdict.is_unfinished
+                is_long = may_wait and _lacks_much(one, may_have_fewer=is_first)
+                wait_s = self._settle_s if is_long else SHORT_S
                 yield time_of(one.history.changed_ns) + wait_s
 
     def _has_declared_save(self) -> bool:
@@ -179,7 +188,7 @@ class SaveSigns:
             if removed_ns := self._differences.removed_at_ns.get(checkpoint):
                 times_s.append(time_of(removed_ns) + REMOVAL_NS / 1e9)
         looks_complete = self.series and all(map(is_complete, self.series))
-        if self._is_running and not (is_draining or looks_complete):
+        if self._is_running and not (is_draining or looks_complete or self._has_declared_save()):
             only_adds = not any(found.old for found in pending)
             times_s.append(
                 min(rhythm.first_until_s(), rhythm.weights_s + FIRST_S if only_adds else math.inf)

@@ -165,7 +165,7 @@ class JobScript:
         self._remove(habits.home + "previous")
         for path, (contents, _) in habits.files(save, "last").items() if habits.copies else ():
             if contents.size:
-                self._write(path, contents._replace(save=0))
+                self._write(path, contents._replace(text=f"copy {save} in {path}", save=0))
         if habits.layout == "incremental" and habits.keeps and save > 1:
             self._remove(*sorted(habits.files(save - 1).keys() - habits.files(save).keys()))
         self._rotate(save, "after")

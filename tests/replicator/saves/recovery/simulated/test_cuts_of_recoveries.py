@@ -6,6 +6,7 @@ from tests.cluster.simulation.stories import Story, saves
 from tests.replicator.saves.recovery.simulated.test_last_saves import ALONE
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
+from tests.support.virtual.commands import status_of
 
 pytestmark = pytest.mark.slow
 KILL = "!kill 1:!kill 2:!kill 20s"
@@ -90,6 +91,7 @@ LIMITS = (
     "two jobs in turn",
     "a first rename of the directory",
 )
+ONLY_STORED = "a best model inside a second save"  # the store has the whole best.pt
 FIRST_DELETION = "the newest of several is deleted first"
 FIRST_POINTER = "a pointer that comes first only once"
 
@@ -109,6 +111,10 @@ def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
             return
         await job.play(f"{STORIES[name]} 20s")
         notes = nodes[0].parts.keeping.notes
+        if options and name == ONLY_STORED:
+            assert await nodes[0].read("run/best.pt") == job.wanted["run/best.pt"]
+            assert (await status_of(nodes[0], "run")).problems
+            return
         assert notes.refusals and not notes.recoveries
 
     run(story, **options)
