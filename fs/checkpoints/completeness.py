@@ -132,8 +132,6 @@ def shortfall(
             return f"it has no {max(files)}, which {others}"
         if not all(role in roles for roles in (own, *earlier)):
             continue
-        if not is_usual and (gap := _gap_among_ranks(own[role], files)):
-            return f"it has no file like {gap}, which {list(before)[-1]} has"
         new, olds = own[role].values(), [roles[role].values() for roles in earlier]
         if is_confirmed or any(covers(new, old) for old in olds):
             continue
@@ -150,8 +148,14 @@ def shortfall(
     return ""
 
 
-def _gap_among_ranks(names: Collection[str], before: Collection[str]) -> str:
-    """Returns rank_1.pt of the save *before*, if *names* have rank_0.pt and rank_2.pt. Fewer ranks leave no gap."""
+def skipped_rank(sizes: Mapping[str, int], before: Mapping[str, int]) -> str:
+    """Returns rank_1.pt of the save *before*, if a save has rank_0.pt and rank_2.pt. Fewer ranks leave no gap."""
+    own, earlier = _by_role(sizes), _by_role(before)
+    gaps = (_gap_among(own[role], earlier[role]) for role in sorted(own.keys() & earlier.keys()))
+    return next(filter(None, gaps), "")
+
+
+def _gap_among(names: Collection[str], before: Collection[str]) -> str:
     rows = {name: tuple(map(int, _NUMBER.findall(name))) for name in (*names, *before)}
     if len(set(map(len, rows.values()))) > 1:
         return ""
@@ -160,7 +164,7 @@ def _gap_among_ranks(names: Collection[str], before: Collection[str]) -> str:
             {rows[name][column]: name for name in before},
             {rows[name][column] for name in names},
         )
-        are_ranks = len(old) > 1 and old.keys() == set(range(len(old)))
+        are_ranks = own < old.keys() == set(range(len(old)))
         if are_ranks and (skipped := [rank for rank in old.keys() - own if rank < max(own)]):
             return old[min(skipped)]
     return ""

@@ -154,7 +154,7 @@ class SaveHistory:
     def _observe_one(self, label: str, listing: SaveListing, now_ns: int) -> None:
         save = self.current.get(label) or self._begin(label, now_ns)
         if outputs := listing.outputs - save.listing.outputs:
-            self._forget_outputs(outputs)
+            self.forget_files(outputs)
             save = self.current[label]
         for writer in listing.writing:
             self._opened_ns.setdefault(writer.key, writer.since_ns)
@@ -199,8 +199,8 @@ class SaveHistory:
             if not is_of_another:
                 save.pointers[pointer.key] = pointer
 
-    def _forget_outputs(self, keys: set[str]) -> None:
-        """Removes files from all saves. An output is known only after its first versions."""
+    def forget_files(self, keys: set[str]) -> None:
+        """Removes files from all saves. An output or a learned name is known only after its first versions."""
         listing = self.current[""].listing
         for save in self.saves:
             save.forget(keys)

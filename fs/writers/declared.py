@@ -402,7 +402,7 @@ class _Periods:
         """Drops a new policy_4.pt that comes well before step_4/. `latest` ends only the checkpoint that it names."""
         until_ns = min(one.began_ns for one in writes if self._label(one.key) == label) - SKEW_NS
         new = (one for one in self._weights(writes) if one.replaced_ns is None and "#" in one.role)
-        exports = {one for one in new if one.ended_ns < until_ns}
+        exports = {one for one in new if one.ended_ns < until_ns and not is_optimizer(one.key)}
         return [write for write in writes if write not in exports]
 
     def _since_training(self, writes: list[Write], busy_ns: int) -> list[Write]:

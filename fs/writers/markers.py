@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, is_final_marker, role_of
 from fs.checkpoints.kinds import LOG, kind_of
-from fs.checkpoints.vocabulary import is_optimizer, is_tracker
+from fs.checkpoints.vocabulary import is_tracker
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write
 
 
@@ -48,7 +48,9 @@ def marker_of(
         if file.role in large_roles:
             weights = file
         elif weights is not None and _is_named_like_one(file, weights, by_label, group_of):
-            votes[Marker.of(file.key)] += 1 if _is_last(file, weights, following, group_of) else -1
+            saved = by_label[_label(weights, group_of)]
+            is_last = _is_last(file, following.get(file), weights, saved, group_of)
+            votes[Marker.of(file.key)] += 1 if is_last else -1
     # A job may set `latest` only in some of its saves. Its exports are another series.
     groups = filter(None, (group_of(keys[0]) for keys in by_label.values()))
     least = max([2, *Counter(group.series for group in groups).values()]) // 2
@@ -71,15 +73,19 @@ def _is_named_like_one(
 
 
 def _is_last(
-    marker: Write, weights: Write, following: Mapping[Write, Write], group_of: GroupOf
+    marker: Write, other: Write | None, weights: Write, saved: list[str], group_of: GroupOf
 ) -> bool:
-    """Returns whether the next file of its process begins another save than that of the *weights* before it."""
-    if (other := following.get(marker)) is None:
+    """Returns whether *other*, its process's next file, is no part of the save with *weights* and *saved* keys."""
+    if other is None:
         return True
     pause_ns = other.began_ns - marker.ended_ns
     if not (label := _label(other, group_of)):
-        # A copy such as last/model.pt is no part of the save. state.json or optim.pt after `latest` is one.
-        is_copy = any(map(is_tracker, other.key.split("/")[-2:])) or not is_optimizer(other.key)
+        # A copy such as last/a.pt or model.pt is no part of the save. state.json or optim.pt after `latest` is one.
+        names = set(map(posixpath.basename, saved))
+        is_copy = (
+            any(map(is_tracker, other.key.split("/")[-2:]))
+            or posixpath.basename(other.key) in names
+        )
         return pause_ns > SECOND_NS or (
             is_copy and other.is_data and bool(_label(weights, group_of))
         )

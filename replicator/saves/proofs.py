@@ -11,16 +11,17 @@ import itertools
 import posixpath
 from collections.abc import Iterable
 
-from fs.checkpoints.names import is_best
+from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
 from fs.checkpoints.save import UNSEEN, Save
-from fs.checkpoints.vocabulary import is_result
 from fs.metadata.paths import directory_of
 from fs.storage.manifests import Manifest
-from fs.writers.writes import Writer
+from fs.writers.writes import Writer, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.deaths import Deaths
 from replicator.saves.evidence.late_parts import other_parts
+from replicator.saves.evidence.outputs import is_named_like_marker
 from replicator.saves.site import Names, StoreSide
 
 MAX_BESIDE = 64
@@ -55,15 +56,19 @@ class Proofs:
             # Another program has copied step_5/ into the store, and may have stopped early.
             return UNSEEN
         authors, before = self._book.writers.authors(files), series.history.predecessor_of(save)
-        if authors and all(writer.has_ended_well for writer in authors):
-            return ""
-        if not save.began_ns:
+        if not save.began_ns and save.doubt != UNSEEN:
             # An earlier keeper has watched it.
             return save.doubt
+        has_ended_well = bool(authors) and all(writer.has_ended_well for writer in authors)
         if save.is_committed:
-            # The job has resumed with fewer ranks, or one of them is late.
-            key = save.verdict.key or (before and self._older_part(series, save, before))
-            return f"it has less than the save before, which has {key}" if key else ""
+            # The job has resumed with fewer ranks, or one of them is late. A final save may lack the optimizer.
+            key = save.verdict.key or (self._older_part(series, save, before) if before else "")
+            is_meant = has_ended_well and role_in_job(key) not in map(role_in_job, save.written)
+            return (
+                f"it has less than the save before, which has {key}" if key and not is_meant else ""
+            )
+        if has_ended_well:
+            return ""
         if save.is_complete and (before is not None or save.pointers or save.markers()):
             return ""
         if max(file.mtime_ns for file in files) <= series.record.accepted_ns:
@@ -159,7 +164,13 @@ def _lists(manifest: Manifest, file: SavedFile) -> bool:
 
 
 def files_beside(record: SeriesRecord, checkpoint: WholeSave) -> tuple[str, ...]:
-    """Returns the keys that a job has saved with a checkpoint outside its series, such as state.json above actor/."""
-    files = record.companions.get(checkpoint.saved_ns, ())
-    keys = (file.key for file in files if not (file.key.endswith("/") or is_result(file.key)))
-    return tuple(itertools.islice(keys, MAX_BESIDE))
+    """Returns the state that a job has saved with a checkpoint outside its series: state.json above actor/."""
+    keys = (
+        file.key for file in record.companions.get(checkpoint.saved_ns, ()) if file.key[-1] != "/"
+    )
+    # The job may delete a numbered export, or a heartbeat.
+    fixed = (
+        key for key in keys if not any(map(str.isdigit, without_ranks(posixpath.basename(key))))
+    )
+    needed = (key for key in fixed if is_named_like_state(key) or is_named_like_marker(key))
+    return tuple(itertools.islice(needed, MAX_BESIDE))

@@ -24,12 +24,13 @@ from fs.checkpoints.records import (
     replace,
     series_id,
 )
-from fs.checkpoints.save import Save
+from fs.checkpoints.save import Save, SaveListing
 from fs.checkpoints.saves import PATIENCE_NS, Circumstances
 from fs.checkpoints.tiers import choose_target
 from fs.threads import run_in_thread
 from fs.writers.bursts import saves_of
 from fs.writers.journal import MAX_WRITES
+from fs.writers.writes import role_in_job
 from replicator.saves.batches import in_batches, is_true_of_all, keep_if
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.begun_saves import note_begun_save
@@ -51,7 +52,6 @@ from replicator.saves.recovery_rules.comparison import (
     DUE_SAVES,
     ComparedSave,
     Facts,
-    LateRank,
 )
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.resetting import start_again
@@ -106,6 +106,7 @@ class Reviewer:
         if is_outdated := series.needs_listing or has_unread or is_recovery:
             series.begin_listing(now_ns)
             listings = await self._reader.listings(series, is_recovery=is_recovery)
+            self._forget_learned(series, listings)
             history.observe(listings, now_ns, self._book.has_gone_before)
             await self.habits.learn_from_series(series)
             series.withdraw_early_acceptance()
@@ -138,6 +139,13 @@ class Reviewer:
         else:
             history.judge(facts)
         self.proofs.review(series)
+
+    def _forget_learned(self, series: KeptSeries, listings: dict[str, SaveListing]) -> None:
+        """Takes adapter_1.pt and adapter_2.pt out of the saves of fixed names, once they are a series."""
+        if "" in listings and "" in series.history.current:
+            keys = {key for save in series.history.saves for key in save.written}
+            if learned := set(filter(self._book.group_of, keys - listings[""].files.keys())):
+                series.history.forget_files(learned)
 
     def _arrived_save(self, series: KeptSeries) -> Save | None:
         """Returns the first save of a series if it was written elsewhere, and then renamed, linked or copied."""
@@ -229,9 +237,7 @@ class Reviewer:
                 return False
             for job in await self.deaths.jobs_of(authors(save.data()[-1:]), {}):
                 job, facts = await self.last_saves.gather(series, job)
-                late = await run_in_thread(_late_rank, job, facts)
-                if late and not late.process.ended_ns:
-                    # rank_0.pt is new, and rank_1.pt is not.
+                if await run_in_thread(_awaits_rank, job, facts):
                     return True
         return False
 
@@ -456,8 +462,15 @@ class Reviewer:
             await self._store.on_change(series, inos)
 
 
-def _late_rank(job: WritingJob, facts: Facts) -> LateRank | None:
-    return ComparedSave(job, job.saves[-1], facts).late_rank
+def _awaits_rank(job: WritingJob, facts: Facts) -> bool:
+    case = ComparedSave(job, job.saves[-1], facts)
+    if case.earlier or case.has_end:
+        # rank_0.pt is new, and rank_1.pt is not.
+        return case.late_rank is not None and not case.late_rank.process.ended_ns
+    # In the first save after a resume, a rank is known only by what it has loaded.
+    roles = case.present.keys() & map(role_in_job, case.unindexed_lacks)
+    idle = (one for one in job.neighbours if not (one.ended_ns or one.writes))
+    return any(role_in_job(key) in roles for process in idle for key in process.loaded)
 
 
 async def _always(checkpoint: WholeSave) -> bool:

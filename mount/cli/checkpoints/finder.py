@@ -19,7 +19,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from fs.checkpoints.completeness import has_final_marker, missing_tracker, objection, shortfall
+from fs.checkpoints.completeness import (
+    has_final_marker,
+    missing_tracker,
+    objection,
+    shortfall,
+    skipped_rank,
+)
 from fs.checkpoints.judge import FileVerdict, Objection, is_examined, judge
 from fs.checkpoints.kinds import POINTER, WEIGHTS, kind_of
 from fs.checkpoints.names import (
@@ -38,7 +44,7 @@ from mount.cli.checkpoints.contents import CannotRead, Contents
 from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
 from mount.cli.checkpoints.other_saves import SAVE_SHARE
 from mount.protocol.answers import DamageReport, FileReport
-from mount.protocol.calls import UNREADABLE, entries
+from mount.protocol.calls import UNREADABLE, WithoutMount, entries
 from mount.protocol.errors import CommandError, Denied, NoSuchFile
 from mount.system.run_dir import RunDir
 
@@ -583,6 +589,10 @@ class Directory:
             # The keeper of a new mount has not read it yet. An older one may have been pruned.
             is_usual |= not any(candidate in earlier for earlier in self._earlier.values())
         sizes = self._sizes(candidate)
+        for label in () if is_usual else list(before)[-1:]:
+            gap = skipped_rank(sizes, before[label])
+            if gap and (isinstance(self._run, WithoutMount) or self.doubts([candidate])):
+                return f"it has no file like {gap}, which {label} has"
         return shortfall(sizes, before, is_confirmed=is_confirmed, is_usual=is_usual)
 
     def _top_of(self, candidate: CheckpointEntries) -> str:

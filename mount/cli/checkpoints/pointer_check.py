@@ -9,13 +9,13 @@ import contextlib
 import os
 import posixpath
 import re
-from collections.abc import Iterator
 
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.frameworks import ITERATION_TRACKER
-from fs.checkpoints.kinds import POINTER, kind_of
-from fs.checkpoints.names import is_best, recognise
+from fs.checkpoints.kinds import POINTER, WEIGHTS, kind_of
+from fs.checkpoints.names import is_best, recognise, without_ranks
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, may_point, mentions, paths_in
+from fs.checkpoints.vocabulary import has_weights_suffix, is_result
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_view import key_of
 from mount.protocol.answers import FileReport
@@ -80,45 +80,49 @@ def _problem_of(
                 else ""
             )
     words = paths_in(key_of(path), text)
-    names = [os.fsdecode(entry.name) for entry in directory.others(())]
-    if any(
-        _exists(run, directory, word, names)
-        for word in words
-        if len(words) == 1 or _NUMBER.search(word)
-    ):
+    names = [os.fsdecode(entry.name) for entry in directory.others(()) if _may_be_of_save(entry)]
+    paths = [word for word in words if len(words) == 1 or _NUMBER.search(word)]
+    if any(_exists(run, directory, word, names) for word in paths):
         return ""
-    missing = _like_checkpoints(words, names, posixpath.basename(path), is_tracker=is_tracker)
-    return next((f"{word}, which does not exist" for word in missing), "")
+    for word in paths:
+        name = posixpath.basename(word.rstrip("/"))
+        alike = [_numbers(one) for one in names if role_of(one) == role_of(name)]
+        if not is_tracker:
+            # resume.json is ahead of all checkpoints. A note about an old one misleads no job.
+            is_checkpoint = bool(_numbers(name) and alike) and _numbers(name) > max(alike)
+        elif word.isdecimal():
+            # Other trackers may count epochs while the names count steps, and so may one beside last.pt.
+            is_fixed = any(
+                has_weights_suffix(one) and not _numbers(without_ranks(one)) for one in names
+            )
+            is_fixed = is_fixed and not directory.steps
+            is_checkpoint = (
+                posixpath.basename(path) in ("latest", ITERATION_TRACKER) and not is_fixed
+            )
+        else:
+            # DeepSpeed takes any tag, such as "final". A date or "3/10" is none.
+            is_tag = word == text.strip() and name[:1].isalpha()
+            is_checkpoint = is_tag or bool(alike or recognise(name) or recognise(name + "/"))
+        if is_checkpoint:
+            return f"{word}, which does not exist"
+    return ""
+
+
+def _may_be_of_save(entry: FileReport) -> bool:
+    """Returns False for eval_step_3.json, which may outlive step_3/."""
+    name = os.fsdecode(entry.name)
+    is_weights = entry.kind != "file" or kind_of(name, entry.size_bytes) is WEIGHTS
+    return is_weights and not is_result(name)
+
+
+def _numbers(name: str) -> list[int]:
+    return list(map(int, _NUMBER.findall(name)))
 
 
 def _exists(run: RunDir, directory: Directory, word: str, names: list[str]) -> bool:
     """Returns whether a word is a path, a step or a stem of some files: "ckpt-5" stands for ckpt-5.index."""
     if word.isdecimal():
-        return any(int(word) == int(number) for name in names for number in _NUMBER.findall(name))
+        return any(int(word) in _numbers(name) for name in names)
     stem = re.compile(rf"(?<![a-zA-Z\d]){re.escape(posixpath.basename(word.rstrip('/')))}(?!\d)")
-    return any(map(stem.search, names)) or os.path.exists(
-        os.path.join(run.local_path(directory.relative), word)
-    )
-
-
-def _like_checkpoints(
-    words: list[str], names: list[str], pointer: str, *, is_tracker: bool
-) -> Iterator[str]:
-    for word in words:
-        name = posixpath.basename(word.rstrip("/"))
-        numbers = list(map(int, _NUMBER.findall(name)))
-        alike = [
-            list(map(int, _NUMBER.findall(one))) for one in names if role_of(one) == role_of(name)
-        ]
-        if word.isdecimal():
-            # Other trackers may count epochs while the names count steps.
-            is_checkpoint = pointer in ("latest", ITERATION_TRACKER)
-        elif is_tracker:
-            is_checkpoint = len(words) == 1 or bool(
-                alike or recognise(name) or recognise(name + "/")
-            )
-        else:
-            # resume.json is ahead of all checkpoints. A note about an old one misleads no job.
-            is_checkpoint = bool(numbers and alike) and numbers > max(alike)
-        if is_checkpoint:
-            yield word
+    path = os.path.join(run.local_path(directory.relative), word)
+    return any(map(stem.search, names)) or os.path.exists(path)

@@ -98,6 +98,9 @@ def _has_marker(save: Save) -> bool:
 
 
 def _may_have_marker(series: KeptSeries, save: Save) -> bool:
-    """Returns whether any name may declare the end of a save. `latest` names actor/, and ends critic/ too."""
-    names = (key.rpartition("/")[2] for key in save.listing.files)
-    return bool(series.trackers) or any(map(is_final_marker, names))
+    """Returns whether any name may declare the end of a save."""
+    if save.pointers or any(is_final_marker(key.rpartition("/")[2]) for key in save.listing.files):
+        return True
+    # `latest` names actor/, and ends critic/ too.
+    before = series.history.predecessor_of(save)
+    return bool(series.trackers) and not (before and _has_marker(before))

@@ -119,12 +119,14 @@ async def sparing_outputs(
     return replace(plan, restored=restored, aside=aside)
 
 
+def is_named_like_marker(key: str) -> bool:
+    return _MARKER.search(posixpath.basename(key)) is not None
+
+
 def _is_result(book: SeriesBook, file: SavedFile) -> bool:
     """Returns False for a new file that may make a job look for the save that is undone."""
     commit = book.grouping.policy.commit_for([file.key])
-    is_marker = _MARKER.search(posixpath.basename(file.key)) or (
-        commit and is_commit(commit, file.key)
-    )
+    is_marker = is_named_like_marker(file.key) or (commit and is_commit(commit, file.key))
     is_part = is_named_like_state(file.key) or without_ranks(file.key) != file.key
     return file.size > 0 and not (is_marker or is_part)
 

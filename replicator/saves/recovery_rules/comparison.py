@@ -429,7 +429,7 @@ class ComparedSave:
 
     @functools.cached_property
     def late_rank(self) -> LateRank | None:
-        """A process that owes a file which it has written in each save of this job."""
+        """A process that owes a file which it has written in each of the last saves of this job."""
         if not (self.earlier and self.unindexed_lacks):
             return None
         short = set(map(role_in_job, self.unindexed_lacks))
@@ -439,7 +439,7 @@ class ComparedSave:
                 for one in save.files.values()
                 if one not in save.followers
             }
-            for save in self._alike
+            for save in self.earlier
         )
         due = {
             pair: due[pair]

@@ -42,7 +42,9 @@ def judge_save(case: ComparedSave) -> SaveVerdict:
             verdict = _unfinished(case, late.key, case.next_name(late.key), late.process)
             return verdict._replace(is_of_rank=verdict.is_unfinished)
         # step_5/ has `latest`. If it also has fewer shards than step_4/, the job may have shrunk.
-        lack = next(map(case.next_name, case.unindexed_lacks), "")
+        lack = max(
+            case.unindexed_lacks, key=lambda key: role_in_job(key) in case.present, default=""
+        )
         return SaveVerdict(
             Wholeness.WHOLE, f"the save has its {end}", lack, evidence=Evidence.DECLARED
         )

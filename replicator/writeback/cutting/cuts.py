@@ -296,7 +296,8 @@ class Cuts:
         if self._must_force(signs.unit):
             return 0.0
         # The renames of one rotation can look like several saves.
-        if _has_missed_a_pause(unit, signs) or signs.are_open_files_apart():
+        has_gone_on = _has_missed_a_pause(unit, signs) and not signs.overwrites_with_torn_file()
+        if has_gone_on or signs.are_open_files_apart():
             return MIN_PAUSE_S
         open_files = PathSet(one.key for one in signs.writing)  # `wait` waits for these anyway
         if self._is_leaving() or not all(map(open_files.overlaps, awaited)):

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 import trio
 
 from fs.checkpoints.completeness import role_of
+from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.kinds import SMALL_BYTES
-from fs.checkpoints.names import Group, is_staged
+from fs.checkpoints.names import Group, is_best, is_staged
 from fs.checkpoints.records import OpenWriter
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
 from fs.metadata.paths import directory_of
@@ -102,6 +103,16 @@ class SaveSigns:
             for found in self._pending
         )
 
+    def overwrites_with_torn_file(self) -> bool:
+        """Returns whether a file that its format proves to be cut off would replace an object."""
+        replacing = {found.key for found in self._pending if found.old and found.new}
+        return any(
+            key in replacing and series.verdicts.get(file.id, FileVerdict()).is_proof
+            for series in self.series
+            for save in series.history.saves[-1:]
+            for key, file in save.written.items()
+        )
+
     def are_open_files_apart(self) -> bool:
         """Returns whether only open files wait, and checkpoints that were begun after theirs."""
         keys = {one.key for one in self.writing}
@@ -166,8 +177,9 @@ class SaveSigns:
         return any(one.removed and not one.record.checkpoints() for one in self.series)
 
     def _is_committed(self) -> bool:
-        """Returns whether the last change is a `commit` above all checkpoints of the unit."""
-        last, unit_of = self._pending[0], self._differences.unit_of
+        """Returns whether the last new file is a `commit` above all checkpoints of the unit, whatever their names."""
+        added = (one for one in self._pending if one.new and not is_best(one.key))
+        last, unit_of = next(added, self._pending[0]), self._differences.unit_of
         commit = self._book.grouping.policy.commit_for([last.key])
         if not (commit and last.has_new_contents and is_commit(commit, last.key)):
             return False
@@ -188,7 +200,8 @@ class SaveSigns:
             if removed_ns := self._differences.removed_at_ns.get(checkpoint):
                 times_s.append(time_of(removed_ns) + REMOVAL_NS / 1e9)
         looks_complete = self.series and all(map(is_complete, self.series))
-        if self._is_running and not (is_draining or looks_complete or self._has_declared_save()):
+        looks_complete = looks_complete or self._has_declared_save() or self._is_committed()
+        if self._is_running and not (is_draining or looks_complete):
             only_adds = not any(found.old for found in pending)
             times_s.append(
                 min(rhythm.first_until_s(), rhythm.weights_s + FIRST_S if only_adds else math.inf)

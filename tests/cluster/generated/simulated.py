@@ -20,10 +20,8 @@ HELD_BACK = "a declared save waits for more than its upload"
 DESTROYS, UNNAMED = "whole weights are neither in place nor stored aside", "moves weights unnamed"
 PEERS_FASTER = COPIES_FASTER = 10  # than the store
 RESTART_S, PATIENCE_S = 20, 40
-FAST_UPLOAD, UPLOAD_S = (
-    0.002,
-    4,
-)  # a store that takes this share of a pause has a save after this time
+# A store that needs this share of a pause for a save has it after this time: a rotation delays a cut by 2 s.
+FAST_UPLOAD, UPLOAD_S = 0.002, 5
 
 
 def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False, rules="amazon"):

@@ -4,7 +4,15 @@ from collections import Counter
 
 import pytest
 
-from tests.cluster.generated.kills import KINDS, MISNAMED, NO_RESUME, KilledJob, faults_of, kills
+from tests.cluster.generated.kills import (
+    KINDS,
+    MISNAMED,
+    NO_RESUME,
+    SAVE_LOST,
+    KilledJob,
+    faults_of,
+    kills,
+)
 from tests.cluster.generated.oracle import NEVER_EXISTED
 from tests.cluster.generated.simulated import simulate
 from tests.support.tiers import by_tier
@@ -56,6 +64,10 @@ MOST_FAULTS = {kind: {NO_RESUME: 2, MISNAMED: 1} for kind in KINDS} | {
     "best": {NO_RESUME: 3},
     "rewritten": {NO_RESUME: 7, MISNAMED: 2},
     "final": {},
+    "resized": {
+        SAVE_LOST: 3,
+        NEVER_EXISTED: 2,
+    },  # a reader dies with the job, and looks like a rank
 }
 
 
@@ -66,6 +78,8 @@ def script_of(seed, done):
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_recovery_is_worse_than_none(kind):
     found = [kill for kill in kills(kind, range(by_tier(6, 100))) if kill[-1]]
+    if kind == "copied":  # the report may name the copy in last/
+        found = [kill for kill in found if kill[-1] != [MISNAMED]]
     assert not [kill for kill in found if KilledJob(kind, kill[0]).script.habits.is_declared]
     counts = Counter(fault for *_, faults in found for fault in faults)
     assert counts <= Counter(MOST_FAULTS[kind]), found

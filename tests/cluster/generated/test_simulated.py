@@ -103,7 +103,7 @@ def test_a_declared_save_waits_only_for_its_upload(kind, seed):
     habits = special_habits(kind, seed) | {"upload": FAST_UPLOAD, "samplers": 0, "size": 140_000}
     script = JobScript(seed, **{"has_commit": seed % 4 == 1} | habits)
     script.stop = script.ends[-1]
-    assert HELD_BACK not in simulate(script, "job")["mount"].faults
+    assert HELD_BACK not in simulate(script, "job", rules="ceph")["mount"].faults
 
 
 @pytest.mark.parametrize(

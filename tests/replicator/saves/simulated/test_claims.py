@@ -153,7 +153,7 @@ def test_a_first_save_needs_a_sign_of_its_end(end, is_proven):
     play(story)
 
 
-@pytest.mark.parametrize(("end", "is_proven"), [("", False), ("!0 1:!0", True), ("next", True)])
+@pytest.mark.parametrize(("end", "is_proven"), [("", False), ("!0 1:!0", False), ("next", True)])
 def test_the_doubt_about_fewer_ranks_ends_with_proof(end, is_proven):
     old, new = (
         f"step_#/rank_0.pt 1:step_#/rank_1.pt {more} latest=step_#"
