@@ -15,7 +15,9 @@ from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave, repl
 
 # the mark of an open file can be this much earlier or later than its versions
 SAME_WRITE_NS = 10**9
-UNSEEN = "ckptfs has not seen it being written, and no index lists all its files"
+# doubts about a save (replicator.saves.proofs)
+UNSEEN = "ckptfs has not seen it being written under this name, and no index lists all its files"
+DELETED = " was deleted since"  # follows a key
 
 
 class Wholeness(enum.Enum):

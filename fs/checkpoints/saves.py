@@ -23,7 +23,7 @@ from fs.checkpoints.habit import learn_habit, opening_files, small_names
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave, replace
-from fs.checkpoints.save import SAME_WRITE_NS, Save, SaveListing, SaveVerdict
+from fs.checkpoints.save import DELETED, SAME_WRITE_NS, Save, SaveListing, SaveVerdict
 
 PATIENCE_NS = 600 * 10**9
 MIN_BREAK_NS = 250 * 10**6
@@ -313,7 +313,16 @@ class SaveHistory:
         is_pruned = not save.written.keys() <= save.listing.files.keys()
         is_final = save in facts.pruned or self._has_paused(save, facts, PATIENCE_NS)
         if is_pruned and save.listing.files and is_final:
+            save.doubt = self.deletion_in(save) or save.doubt
             self._forget_deleted(save)
+
+    def deletion_in(self, save: Save) -> str:
+        """Returns a doubt if a save has lost one of its usual files. An export beside fixed names is none."""
+        deleted = sorted(save.written.keys() - save.listing.files.keys())
+        usual = (
+            key for key in deleted if not save.habit.names or self.name_of(key) in save.habit.names
+        )
+        return next((key + DELETED for key in usual), "")
 
     def _names_of(self, save: Save, before: Save | None) -> Counter[str]:
         small = small_names(save, before) if self.is_fixed else []

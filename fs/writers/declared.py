@@ -100,8 +100,8 @@ def declared_saves(
     def divide(ended_by: EndedBy, is_end: _IsEnd, others: Collection[Commit]) -> list[Burst]:
         commits = _commits_in(writes, is_end, others)
         # A meta.json that is open looks like a database, unless the job has written it before.
-        torn = {one for one in writes if one.is_open and is_end(one.key)}.difference(changes)
-        own = sorted((*changes, *torn), key=lambda write: write.began_ns)
+        torn = (one for one in writes if one.is_open and is_end(one.key))
+        own = list(dict.fromkeys((*changes, *torn)))
         divider = _Periods(own, large_roles, ended_by, is_end, group_of, loaded, read)
         return divider.divide(commits) if commits else []
 

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
-from fs.checkpoints.save import UNSEEN, Save
+from fs.checkpoints.save import DELETED, UNSEEN, Save
 from fs.metadata.paths import directory_of
 from fs.storage.manifests import Manifest
 from fs.writers.writes import Writer, role_in_job
@@ -59,6 +59,9 @@ class Proofs:
         if not save.began_ns and save.doubt != UNSEEN:
             # An earlier keeper has watched it.
             return save.doubt
+        if save.doubt.endswith(DELETED) and save.doubt.removesuffix(DELETED) not in save.written:
+            # A user has pruned it.
+            return save.doubt
         has_ended_well = bool(authors) and all(writer.has_ended_well for writer in authors)
         if save.is_committed:
             # The job has resumed with fewer ranks, or one of them is late. A final save may lack the optimizer.
@@ -67,14 +70,16 @@ class Proofs:
             return (
                 f"it has less than the save before, which has {key}" if key and not is_meant else ""
             )
-        if has_ended_well:
+        if before is not None and any(writer.born_ns > before.last_ns for writer in authors):
+            # A new job has written rank_0/, and perhaps has no rank 1.
+            key = self._older_part(series, save, before)
+            if key and role_in_job(key) in map(role_in_job, save.written):
+                return f"it has less than the save before, which has {key}"
+        if has_ended_well or (save.is_complete and (before or save.pointers or save.markers())):
             return ""
-        if save.is_complete and (before is not None or save.pointers or save.markers()):
-            return ""
-        if max(file.mtime_ns for file in files) <= series.record.accepted_ns:
-            return ""
-        # A first save has nothing to be compared with.
-        return self._doubt_about_writers(authors, has_paused=save.is_complete)
+        # A first save has nothing to be compared with. A wait after the death of its job knows nothing about it.
+        is_accepted = max(file.mtime_ns for file in files) <= series.record.accepted_ns
+        return self._doubt_about_writers(authors, has_paused=save.is_complete or is_accepted)
 
     def _doubt_about_writers(self, authors: list[Writer], *, has_paused: bool) -> str:
         unfinished = [
@@ -105,26 +110,21 @@ class Proofs:
             place = self._book.locate(file.key)
             series = self._book.series.get(place.series) if place else None
             save = series.history.current.get(place.label) if series and place else None
-            if save is None or file.key not in save.listing.files:
+            if series is None or save is None or file.key not in save.listing.files:
                 doubt = self._doubt_without_save(file)
-            elif deleted := save.written.keys() - save.listing.files.keys():
-                doubt = f"{min(deleted)} was deleted since"
             else:
-                doubt = (
-                    self._doubt_about(series, save)
-                    if series and save.doubt and save.written
-                    else ""
-                )
+                doubt = self._doubt_about(series, save) if save.doubt and save.written else ""
+                doubt = series.history.deletion_in(save) or doubt
             is_found = not self._was_seen(file)
             if is_found and is_best(posixpath.basename(file.key)):
                 # A rule may have deleted all other saves.
                 doubt = doubt or "it is a best model, and jobs usually resume from other files"
             elif is_found and doubt in ("", UNSEEN) and place and self._store is not None:
                 # The keeper reads a series only when it changes.
-                if place.series not in manifests:
-                    manifests[place.series] = await self._store.manifest_of(place.series)
+                for name in {place.series, place.home + "*"} - manifests.keys():
+                    manifests[name] = await self._store.manifest_of(name)
                 if (manifest := manifests[place.series]) and _lists(manifest, file):
-                    doubt = await self._doubt_by(manifest)
+                    doubt = await self._doubt_by(manifest, manifests[place.home + "*"])
             if doubt:
                 doubts[file.key] = doubt
         return doubts
@@ -146,14 +146,19 @@ class Proofs:
             else self._doubt_about_writers(authors, has_paused=has_paused)
         )
 
-    async def _doubt_by(self, manifest: Manifest) -> str:
-        listed = {one.path for one in (*manifest.files, *manifest.pointers)}.difference(
-            manifest.carried
-        )
-        needed = listed.union(manifest.beside)
+    async def _doubt_by(self, manifest: Manifest, fixed: Manifest | None) -> str:
+        """*fixed*: the manifest of the fixed names in the same directory, such as last.ckpt."""
+        extras = set(manifest.carried).difference(manifest.habit.names)
+        needed = {one.path for one in (*manifest.files, *manifest.pointers)} - extras
+        needed.update(manifest.beside)
+        usual = fixed.habit.names if fixed and fixed is not manifest else ()
+        for file in fixed.files if fixed else ():
+            is_recent = file.mtime_ns > manifest.saved_ns - self._book.settle_ns
+            if is_recent and file.path in usual and _may_be_needed(file.path):
+                needed.add(file.path)
         for directory in sorted(set(map(directory_of, needed))):
             needed -= {entry.key for entry in await self._names.entries(directory)}
-        return f"{min(needed)} was deleted since" if needed else manifest.doubt
+        return min(needed) + DELETED if needed else manifest.doubt
 
 
 def _lists(manifest: Manifest, file: SavedFile) -> bool:
@@ -168,9 +173,10 @@ def files_beside(record: SeriesRecord, checkpoint: WholeSave) -> tuple[str, ...]
     keys = (
         file.key for file in record.companions.get(checkpoint.saved_ns, ()) if file.key[-1] != "/"
     )
-    # The job may delete a numbered export, or a heartbeat.
-    fixed = (
-        key for key in keys if not any(map(str.isdigit, without_ranks(posixpath.basename(key))))
-    )
-    needed = (key for key in fixed if is_named_like_state(key) or is_named_like_marker(key))
-    return tuple(itertools.islice(needed, MAX_BESIDE))
+    return tuple(itertools.islice(filter(_may_be_needed, keys), MAX_BESIDE))
+
+
+def _may_be_needed(key: str) -> bool:
+    """Returns False for a numbered export or a heartbeat, which the job may delete."""
+    is_numbered = any(map(str.isdigit, without_ranks(posixpath.basename(key))))
+    return not is_numbered and (is_named_like_state(key) or is_named_like_marker(key))

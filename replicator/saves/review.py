@@ -226,12 +226,8 @@ class Reviewer:
         authors, is_running = self._book.writers.authors, self.deaths.is_running
         if (part := series.late_part or older_part(self._book, series)) is not None:
             # rank_0/ is new, and the writer of rank_1/ has not begun.
-            return any(
-                map(
-                    is_running,
-                    authors(file for save in part.history.saves[-1:] for file in save.data()),
-                )
-            )
+            saves = *part.history.saves[-1:], *series.history.saves[-1:]
+            return any(map(is_running, authors(file for save in saves for file in save.data())))
         for save in series.history.saves[-1:]:
             if save.is_complete or not save.data():
                 return False

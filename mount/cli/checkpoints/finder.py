@@ -38,7 +38,7 @@ from fs.checkpoints.names import (
     newest_first,
 )
 from fs.checkpoints.pointers import MAX_TRACKER_BYTES, earlier_save, is_index, may_point, mentions
-from fs.checkpoints.save import UNSEEN
+from fs.checkpoints.save import DELETED, UNSEEN
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.contents import CannotRead, Contents
 from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
@@ -497,7 +497,13 @@ class Directory:
         except CannotRead as error:
             return Checkpoint(paths, safety, str(error), is_unknown=True)
 
-    def is_indexed(self, files: Files) -> bool:
+    def doubt_about(self, files: Files, reason: str) -> str:
+        """Returns the keeper's doubt about a save, unless an index dispels it. A deletion stays a doubt."""
+        return (
+            reason if reason.endswith(DELETED) or not (reason and self._is_indexed(files)) else ""
+        )
+
+    def _is_indexed(self, files: Files) -> bool:
         """Returns whether an index that ends a save names all its weights, as the .metadata of DCP does.
 
         The index of a model does not: an optimizer may follow it.
@@ -516,18 +522,13 @@ class Directory:
     def doubts(self, candidates: Sequence[CheckpointEntries]) -> dict[str, str]:
         """Returns why some complete checkpoints, the newest first, may lack files all the same, by their names."""
         saves = {one.group.name: self._files_of(one) for one in candidates}
-        asked = {
-            name: max(files, key=lambda path: files[path].size_bytes)
-            for name, files in saves.items()
-            if not self.is_indexed(files)
-        }
-        reasons = doubts_about(self._run, self.relative, list(asked.values())[:MAX_ASKED])
+        asked = [max(files, key=lambda path: files[path].size_bytes) for files in saves.values()]
+        reasons = doubts_about(self._run, self.relative, asked[:MAX_ASKED])
+        reasons |= dict.fromkeys(asked[MAX_ASKED:], UNSEEN)
         doubts, proven = {}, dict[str, dict[str, int]]()
-        for at, candidate in enumerate(candidates):
+        for candidate, path in zip(candidates, asked, strict=True):
             name, series = candidate.group.name, candidate.group.series
-            reason = (
-                reasons.get(asked[name], "" if at < MAX_ASKED else UNSEEN) if name in asked else ""
-            )
+            reason = self.doubt_about(saves[name], reasons.get(path, ""))
             # A manifest names only the newest checkpoint. An older one has its files too.
             if not reason:
                 proven[series] = self._sizes(candidate)

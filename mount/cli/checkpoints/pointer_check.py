@@ -6,10 +6,12 @@ Invariant: a pointer is wrong only if it names something like a checkpoint. Othe
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import posixpath
 import re
 
+from fs.checkpoints import vocabulary
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.frameworks import ITERATION_TRACKER
 from fs.checkpoints.kinds import POINTER, WEIGHTS, kind_of
@@ -22,11 +24,23 @@ from mount.protocol.answers import FileReport
 from mount.system.run_dir import RunDir
 
 MAX_POINTERS = 8  # the newest small files of a directory that are read
+_RESUME = re.compile(
+    "resume|restart|manifest|checkpoint|ckpt", re.IGNORECASE
+)  # but not init_from.txt
 _NUMBER = re.compile(r"\d+")
 
 
 def pointer_problem(run: RunDir, directory: Directory) -> str:
     """Returns why a job that follows a pointer in a directory cannot resume, or ""."""
+    for entry in directory.others(()):
+        name = os.fsdecode(entry.name)
+        if entry.kind == "file" and vocabulary.is_tracker(name) and has_weights_suffix(name):
+            # Lightning resumes from last.ckpt, whichever numbered checkpoints lie beside it.
+            directory.problems_of_files(
+                [path := posixpath.normpath(f"{directory.relative}/{name}")]
+            )
+            if directory.steps and (damage := directory.damage_of(path)):
+                return f"{name} is not complete: {damage}"
     for name, entry in _pointers(directory):
         path = posixpath.normpath(f"{directory.relative}/{name}")
         if _is_tracker(name, entry) and entry.kind == "file" and not entry.size_bytes:
@@ -60,6 +74,7 @@ def _pointers(directory: Directory) -> list[tuple[str, FileReport]]:
         if entry.kind in ("file", "symlink") and entry.state != "writing"
         if not is_best(name := os.fsdecode(entry.name))
         and not directory.is_numbered(posixpath.normpath(f"{directory.relative}/{name}"))
+        if _is_tracker(name, entry) or _RESUME.search(name)
         if may_point(name, entry.size_bytes or _is_tracker(name, entry))
     ]
     pointers.sort(key=lambda one: (not _is_tracker(*one), -one[1].mtime_ns))
@@ -70,6 +85,11 @@ def _problem_of(
     run: RunDir, directory: Directory, path: str, text: str, *, is_tracker: bool
 ) -> str:
     """Completes "the pointer names ..." if that cannot be loaded."""
+    words, top = paths_in(key_of(path), text), os.path.normpath(run.local_path(run.top))
+    for word in words if is_tracker else ():
+        # The run was renamed. A path outside this mount may be that of a container.
+        if word.startswith(top + "/") and not glob.glob(glob.escape(word) + "*"):
+            return f"{word}, which does not exist"
     for candidate in directory.newest_first():
         if mentions(key_of(path), text, candidate.group):
             checkpoint = directory.examine(candidate)
@@ -79,7 +99,6 @@ def _problem_of(
                 if is_broken
                 else ""
             )
-    words = paths_in(key_of(path), text)
     names = [os.fsdecode(entry.name) for entry in directory.others(()) if _may_be_of_save(entry)]
     paths = [word for word in words if len(words) == 1 or _NUMBER.search(word)]
     if any(_exists(run, directory, word, names) for word in paths):

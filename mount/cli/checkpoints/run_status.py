@@ -213,10 +213,10 @@ def _doubt_about(run: RunDir, top: Directory, listed: _Listed) -> str:
             for one in home.others(())
             if one.name == b".metadata"
         }
-    if not files or top.is_indexed(files):
+    if not files:
         return ""
     largest = max(files, key=lambda path: files[path].size_bytes)
-    return doubts_about(run, top.relative, [largest]).get(largest, "")
+    return top.doubt_about(files, doubts_about(run, top.relative, [largest]).get(largest, ""))
 
 
 def _broken_since(saves: list[_Listed], others: Files) -> Iterator[tuple[str, int]]:

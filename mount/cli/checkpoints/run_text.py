@@ -15,7 +15,7 @@ from mount.cli.checkpoints.run_status import RunSave, RunStatus, SavesAtRisk
 from mount.console.output import JOB_RAM, age_text, count_text, duration_text, size_text
 from mount.system.run_dir import RunDir
 
-NO_FILE = "no existing file"
+NO_FILE = "none of its files"
 
 
 def headline(status: RunStatus) -> tuple[str, str]:

@@ -601,7 +601,9 @@ class _Undo:
             # An export has neither the ending of a save, nor a number and all its weights.
             is_numbered = any(map(str.isdigit, without_ranks(own[0].key)))
             is_pointed_to = base is not None and any(map(is_tracker, base.ends))
-            is_alike = is_numbered and not is_pointed_to and covers((one.size for one in own), sizes)
+            is_alike = (
+                is_numbered and not is_pointed_to and covers((one.size for one in own), sizes)
+            )
             if save.is_committed is not False and (
                 save.ends or base is None or save.ending & base.ending or is_alike
             ):

@@ -34,7 +34,14 @@ from fs.types import Attr
 from replicator.saves.book import KeptSeries
 from replicator.saves.site import Site
 from replicator.writeback.context import TransferContext
-from replicator.writeback.cutting.save_signs import SHORT_S, SaveSigns, is_complete, time_of, use_at
+from replicator.writeback.cutting.save_signs import (
+    FIRST_S,
+    SHORT_S,
+    SaveSigns,
+    is_complete,
+    time_of,
+    use_at,
+)
 from replicator.writeback.planning.differences import Difference
 from replicator.writeback.planning.plan import PathSet
 from replicator.writeback.planning.scheduler import Schedule
@@ -302,6 +309,8 @@ class Cuts:
         open_files = PathSet(one.key for one in signs.writing)  # `wait` waits for these anyway
         if self._is_leaving() or not all(map(open_files.overlaps, awaited)):
             return HURRY_S
+        if any(save.label for save in signs.declared_saves()) and not any(signs.running()):
+            return FIRST_S  # step_5/ does not wait for its copy in best/
         has_target = any(one.record.store.target for one in signs.series)
         if has_target and self._schedule.has_memory_pressure:
             return 0.0  # its upload makes room for the running save

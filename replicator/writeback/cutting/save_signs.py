@@ -16,6 +16,7 @@ from fs.checkpoints.kinds import SMALL_BYTES
 from fs.checkpoints.names import Group, is_best, is_staged
 from fs.checkpoints.records import OpenWriter
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
+from fs.checkpoints.save import Save
 from fs.metadata.paths import directory_of
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import is_commit
@@ -153,7 +154,7 @@ class SaveSigns:
             one.reads and time_of(one.born_ns) > rhythm.previous_s - QUIET_S for one in authors
         )
         is_first = has_resumed and any(write.is_data for one in authors for write in one.writes)
-        is_declared = self._has_declared_save()
+        is_declared = bool(self.declared_saves())
         if not (is_first or self._has_started_over()):  # else it may differ from the job before
             yield rhythm.unfinished_until_s(is_whole=is_declared)
         for one in self.flawed:
@@ -164,13 +165,13 @@ class SaveSigns:
                 wait_s = self._settle_s if is_long else SHORT_S
                 yield time_of(one.history.changed_ns) + wait_s
 
-    def _has_declared_save(self) -> bool:
-        """Returns whether the weights of a save wait that the keeper knows to be whole by its declaration."""
+    def declared_saves(self) -> list[Save]:
+        """Returns the saves whose files wait, and that the keeper knows to be whole by their declaration."""
         saves = (
             save for one in self.series for save in one.history.saves[-1:] if save.is_committed
         )
         keys = {found.key for found in self._pending if found.has_new_contents}
-        return any(not keys.isdisjoint(save.written) for save in saves)
+        return [save for save in saves if not keys.isdisjoint(save.written)]
 
     def _has_started_over(self) -> bool:
         """Returns whether a user has removed the run, and this is the first save of a new one."""
@@ -200,7 +201,7 @@ class SaveSigns:
             if removed_ns := self._differences.removed_at_ns.get(checkpoint):
                 times_s.append(time_of(removed_ns) + REMOVAL_NS / 1e9)
         looks_complete = self.series and all(map(is_complete, self.series))
-        looks_complete = looks_complete or self._has_declared_save() or self._is_committed()
+        looks_complete = looks_complete or bool(self.declared_saves()) or self._is_committed()
         if self._is_running and not (is_draining or looks_complete):
             only_adds = not any(found.old for found in pending)
             times_s.append(

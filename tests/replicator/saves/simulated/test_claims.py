@@ -66,6 +66,8 @@ POINTERS = [
     ("resume.json", '{"path": "step_3"}', True),
     ("evaluated.txt", "step_0", False),
     ("best.txt", "step_3", False),
+    ("init_from.txt", "/other/step_9000", False),
+    ("latest", "/nonexistent/old/step_2", True),  # the virtual mount lies there
     ("latest@", "step_3", True),
     ("last.ckpt@", "step_2/model.pt", False),
     ("last.ckpt@", "step_3/model.pt", True),
@@ -148,7 +150,64 @@ def test_a_first_save_needs_a_sign_of_its_end(end, is_proven):
     async def story(job):
         await job.play(f"step_1/model.pt 10s {end} 10s")
         assert await is_safe(job.nodes[0]) == is_proven
-        assert await is_safe(await new_mount(job)) == is_proven
+        assert await is_safe(await new_mount(job, is_orderly="!" in end)) == is_proven
+
+    play(story)
+
+
+# the words of a save, and a file that is deleted after the last one
+DELETIONS = [
+    ("model.pt optim.pt state.json", "state.json"),
+    ("step_#/model.pt last.ckpt", "last.ckpt"),
+    ("step_#/model.pt latest=step_#", "latest"),
+    ("actor/a.pt critic/a.pt state.json", "state.json"),
+]
+
+
+@pytest.mark.parametrize(("save", "name"), mostly_long(DELETIONS, DELETIONS[0]))
+def test_a_file_that_is_deleted_beside_a_save_is_missed(save, name):
+    async def story(job):
+        await job.play(f"{saves(save, range(1, 5))} !0 10s")
+        await job.nodes[0].umount()
+        job.nodes = ()
+        job.cluster.store.delete(f"run/{name}")
+        status = await status_of(await new_mount(job), "run", reads=True)
+        assert status.unproven == f"run/{name} was deleted since"
+
+    play(story)
+
+
+def test_a_pruned_checkpoint_is_not_vouched_for():
+    async def story(job):
+        await job.play(f"{STEP} !0 10s -step_#/optim.pt !0 700s".replace("#", "1"))
+        assert not await is_safe(job.nodes[0])
+        assert not await is_safe(await new_mount(job, is_orderly=True))
+
+    play(story)
+
+
+def test_a_declared_save_does_not_wait_for_its_open_copy():
+    async def story(job):
+        await job.play(
+            f"{saves(STEP + ' latest=step_#', pause_s=30)} step_4/model.pt step_4/optim.pt"
+        )
+        await job.play("latest=step_4 best/model.pt... 8s")
+        assert job.cluster.store.read("run/latest", 99)[0] == b"step_4"
+
+    play(story)
+
+
+def test_one_new_directory_of_two_ranks_is_not_safe():
+    async def story(job):
+        await job.play(
+            f"{saves('rank_0/a.pt 1:rank_1/a.pt')} !0 1:!0 9s <rank_0/a.pt 1:<rank_1/a.pt 20s"
+        )
+        await job.play("rank_0/a.pt")
+        await job.nodes[0].ask("wait", "run", timeout_s=15.0)
+        await job.play("10s")
+        assert not await is_safe(job.nodes[0])
+        await job.play("1:rank_1/a.pt 20s")
+        assert await is_safe(job.nodes[0]) and await is_safe(await new_mount(job))
 
     play(story)
 
