@@ -96,6 +96,9 @@ class Proofs:
             last = part.history.current.get("")
             if last and last.written and abs(last.saved_ns - before.saved_ns) < margin_ns:
                 return min(last.written)
+            if part.record.name in series.record.parts and not part.is_loaded:
+                # A new mount has not read that part yet.
+                return part.record.homes[0] + posixpath.basename(min(save.written))
         return ""
 
     def _was_seen(self, file: SavedFile) -> bool:
