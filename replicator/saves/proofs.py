@@ -1,7 +1,7 @@
 """Says why ckptfs cannot vouch for a save although nothing shows that it is broken. `status` and `ls` then claim less.
 
 Invariants:
-- A doubt changes no upload and no recovery.
+- A doubt delays no upload, and moves no file.
 - A checkpoint keeps its doubt in its record and its manifest. So a manifest proves only what a keeper has seen.
 """
 
@@ -24,7 +24,7 @@ from replicator.saves.evidence.late_parts import other_parts
 from replicator.saves.evidence.outputs import is_named_like_marker
 from replicator.saves.site import Names, StoreSide
 
-MAX_BESIDE = 64
+MAX_BESIDE = SAMPLES = 64
 UNFINISHED = "its job may still add files"
 INTERRUPTED = "its writer has died, and nothing shows that it had finished"
 
@@ -51,17 +51,18 @@ class Proofs:
     def _doubt_about(self, series: KeptSeries, save: Save) -> str:
         files = save.data() or list(save.written.values())
         # An evaluator may add a file to a copy. A new fixed name may lie beside old ones.
-        telling = files if save.label else [max(files, key=lambda file: file.mtime_ns)]
+        telling = files[:: 1 + len(files) // SAMPLES]
+        telling = telling if save.label else [max(files, key=lambda file: file.mtime_ns)]
         if save.doubt == UNSEEN and 2 * sum(map(self._was_seen, telling)) <= len(telling):
             # Another program has copied step_5/ into the store, and may have stopped early.
             return UNSEEN
-        authors, before = self._book.writers.authors(files), series.history.predecessor_of(save)
         if not save.began_ns and save.doubt != UNSEEN:
             # An earlier keeper has watched it.
             return save.doubt
         if save.doubt.endswith(DELETED) and save.doubt.removesuffix(DELETED) not in save.written:
             # A user has pruned it.
             return save.doubt
+        authors, before = self._book.writers.authors(files), series.history.predecessor_of(save)
         has_ended_well = bool(authors) and all(writer.has_ended_well for writer in authors)
         if save.is_committed:
             # The job has resumed with fewer ranks, or one of them is late. A final save may lack the optimizer.
@@ -91,11 +92,13 @@ class Proofs:
 
     def _older_part(self, series: KeptSeries, save: Save, before: Save) -> str:
         """Returns a file of rank_2/, if that was saved with *before* and not with its successor."""
-        margin_ns = (save.saved_ns - before.saved_ns) / 2
+        margin_ns, uid = (save.saved_ns - before.saved_ns) / 2, save.written[min(save.written)].uid
         for part in other_parts(self._book, series):
             last = part.history.current.get("")
-            if last and last.written and abs(last.saved_ns - before.saved_ns) < margin_ns:
-                return min(last.written)
+            own = (file.key for file in last.written.values() if file.uid == uid) if last else ()
+            is_older = last is not None and abs(last.saved_ns - before.saved_ns) < margin_ns
+            if is_older and (key := min(own, default="")):
+                return key
             if part.record.name in series.record.parts and not part.is_loaded:
                 # A new mount has not read that part yet.
                 return part.record.homes[0] + posixpath.basename(min(save.written))
@@ -136,18 +139,11 @@ class Proofs:
         """Judges an old checkpoint, or files whose names form no series."""
         if not self._was_seen(file):
             return UNSEEN
-        authors = self._book.writers.authors([file])
-        has_paused = self._names.now_ns() - file.mtime_ns >= self._book.settle_ns
-        has_gone_on = any(
-            write.is_data and write.began_ns > file.mtime_ns + self._book.settle_ns
-            for author in authors
-            for write in author.writes
-        )
-        return (
-            ""
-            if has_gone_on or self._book.group_of(file.key)
-            else self._doubt_about_writers(authors, has_paused=has_paused)
-        )
+        authors, until_ns = self._book.writers.authors([file]), file.mtime_ns + self._book.settle_ns
+        weights = (write for author in authors for write in author.writes if write.is_data)
+        if self._book.group_of(file.key) or any(write.began_ns > until_ns for write in weights):
+            return ""  # its job has gone on
+        return self._doubt_about_writers(authors, has_paused=self._names.now_ns() >= until_ns)
 
     async def _doubt_by(self, manifest: Manifest, fixed: Manifest | None) -> str:
         """*fixed*: the manifest of the fixed names in the same directory, such as last.ckpt."""
