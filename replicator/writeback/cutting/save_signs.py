@@ -12,7 +12,7 @@ import trio
 
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.kinds import SMALL_BYTES
+from fs.checkpoints.kinds import BESIDE_SAVES, SMALL_BYTES, kind_of
 from fs.checkpoints.names import Group, is_best, is_staged
 from fs.checkpoints.records import OpenWriter
 from fs.checkpoints.rhythm import MIN_PAUSE_S, Rhythm
@@ -20,6 +20,7 @@ from fs.checkpoints.save import Save
 from fs.metadata.paths import directory_of
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import is_commit
+from fs.writers.writes import Writer, role_in_job
 from replicator.saves.book import KeptSeries
 from replicator.writeback.context import TransferContext
 from replicator.writeback.planning.differences import Difference, Differences
@@ -30,6 +31,7 @@ SHORT_S = 2.0  # a small file is closed by then
 DEATH_S = 5.0  # for a recovery to begin
 FIRST_S = 5.0  # a first save that goes on during its upload gets another cut
 SCRIPT_S = 15.0  # for a script to start its next command
+ONE_SAVE_NS = 60 * 10**9
 
 
 class SaveSigns:
@@ -164,6 +166,11 @@ class SaveSigns:
                 is_long = may_wait and _lacks_much(one, may_have_fewer=is_first)
                 wait_s = self._settle_s if is_long else SHORT_S
                 yield time_of(one.history.changed_ns) + wait_s
+        if has_resumed and not is_declared and _has_loaded_more(authors, self._transfer):
+            if is_first:
+                yield rhythm.weights_s + self._settle_s
+            elif replaced := [one.since_ns for one in self._pending if one.old and one.new]:
+                yield time_of(max(replaced)) + self._settle_s
 
     def declared_saves(self) -> list[Save]:
         """Returns the saves whose files wait, and that the keeper knows to be whole by their declaration."""
@@ -252,6 +259,17 @@ def _lacks_much(series: KeptSeries, *, may_have_fewer: bool) -> bool:
     if may_have_fewer:
         return not {*map(role_of, save.written)} >= {role_of(file.key) for file in before.data()}
     return history.is_fixed or len(save.data()) < len(before.data())
+
+
+def _has_loaded_more(ranks: list[Writer], transfer: TransferContext) -> bool:
+    """Returns whether a job that has resumed has not yet saved all that it has loaded."""
+    written = {write.role for rank in ranks for write in rank.writes}
+    reads = [read for rank in ranks if not rank.ended_ns for read in rank.reads]
+    # a frozen base.pt is older than the checkpoint
+    saved_ns = max((read.mtime_ns for read in reads), default=0) - ONE_SAVE_NS
+    recent = (read.key for read in reads if read.mtime_ns > saved_ns)
+    unsaved = (key for key in recent if role_in_job(key) not in written)
+    return any(kind_of(key, use=use_at(transfer, key)) not in BESIDE_SAVES for key in unsaved)
 
 
 def _may_begin_save(found: Difference) -> bool:
