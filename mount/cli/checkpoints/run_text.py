@@ -129,7 +129,8 @@ def _risk_text(status: RunStatus, risk: SavesAtRisk | None) -> str:
     if risk.is_newest_safe:
         if not status.is_known:
             return "files that could not be examined"
-        return NO_FILE if status.unproven or status.bad_pointer else "nothing"
+        is_stored = status.in_store is status.newest  # "nothing" would then read as "safe"
+        return NO_FILE if status.bad_pointer or (status.unproven and is_stored) else "nothing"
     if not risk.steps or status.newest is None:
         return f"{duration_text(risk.for_s)} of training" if risk.for_s >= 1 else "the newest save"
     unit = "epoch" if re.search(r"epoch\D?\d+\D*$", status.newest.name, re.IGNORECASE) else "step"
