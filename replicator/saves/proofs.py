@@ -11,9 +11,10 @@ import itertools
 import posixpath
 from collections.abc import Iterable
 
+from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, without_ranks
-from fs.checkpoints.records import SavedFile, SeriesRecord, WholeSave, replace
+from fs.checkpoints.records import SavedFile, WholeSave, replace
 from fs.checkpoints.save import DELETED, UNSEEN, Save
 from fs.metadata.paths import directory_of
 from fs.storage.manifests import Manifest
@@ -148,6 +149,7 @@ class Proofs:
     async def _doubt_by(self, manifest: Manifest, fixed: Manifest | None) -> str:
         """*fixed*: the manifest of the fixed names in the same directory, such as last.ckpt."""
         extras = set(manifest.carried).difference(manifest.habit.names)
+        extras -= {key for key in extras if _may_be_needed(key) and kind_of(key) is not WEIGHTS}
         needed = {one.path for one in (*manifest.files, *manifest.pointers)} - extras
         needed.update(manifest.beside)
         usual = fixed.habit.names if fixed and fixed is not manifest else ()
@@ -167,11 +169,12 @@ def _lists(manifest: Manifest, file: SavedFile) -> bool:
     )
 
 
-def files_beside(record: SeriesRecord, checkpoint: WholeSave) -> tuple[str, ...]:
+def files_beside(series: KeptSeries, checkpoint: WholeSave) -> tuple[str, ...]:
     """Returns the state that a job has saved with a checkpoint outside its series: state.json above actor/."""
-    keys = (
-        file.key for file in record.companions.get(checkpoint.saved_ns, ()) if file.key[-1] != "/"
-    )
+    files = list(series.record.companions.get(checkpoint.saved_ns, ()))
+    if not checkpoint.pointers:  # `latest` names actor/, and ends critic/ too
+        files += (one for one in series.trackers.values() if one.mtime_ns >= checkpoint.saved_ns)
+    keys = (file.key for file in files if not file.key.endswith("/"))
     return tuple(itertools.islice(filter(_may_be_needed, keys), MAX_BESIDE))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import itertools
 import os
 import posixpath
 import re
@@ -20,7 +21,9 @@ from fs.checkpoints.pointers import MAX_TRACKER_BYTES, may_point, mentions, path
 from fs.checkpoints.vocabulary import has_weights_suffix, is_result
 from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_view import key_of
+from mount.cli.checkpoints.other_saves import holds_data
 from mount.protocol.answers import FileReport
+from mount.protocol.errors import Denied
 from mount.system.run_dir import RunDir
 
 MAX_POINTERS = 8  # the newest small files of a directory that are read
@@ -99,6 +102,13 @@ def _problem_of(
                 if is_broken
                 else ""
             )
+    for entry in directory.others(()) if is_tracker else ():
+        if entry.kind == "directory" and (name := os.fsdecode(entry.name)) in words:
+            # A rule deletes the objects of slot_b/, and may leave that of the directory.
+            below = directory.files_below(posixpath.normpath(f"{directory.relative}/{name}"))
+            with contextlib.suppress(Denied):
+                if not any(itertools.starmap(holds_data, below)):
+                    return f"{name}, which has no weights"
     names = [os.fsdecode(entry.name) for entry in directory.others(()) if _may_be_of_save(entry)]
     paths = [word for word in words if len(words) == 1 or _NUMBER.search(word)]
     if any(_exists(run, directory, word, names) for word in paths):

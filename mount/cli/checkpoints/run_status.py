@@ -197,7 +197,17 @@ def _add_doubts(
     """Adds why the job may not resume, although the files of its newest save are intact."""
     if newest := next((save for save in saves if not save.problem), None):
         status.unproven = _doubt_about(run, top, newest)
-    problems = (pointer_problem(run, directory) for directory in dict.fromkeys((top, numbered)))
+    if not status.problems:  # actor/ is whole, and critic/ is not
+        status.problems = [
+            f"a save in {one.key or './'} is damaged: {one.reason}" for one in top.damaged
+        ]
+    directories = {one.relative: one for one in (top, numbered)}
+    path = posixpath.dirname(newest.save.path) if newest else ""
+    while path.startswith(top.relative + "/") or (path and top.relative == "."):
+        # checkpoints/latest names checkpoints/slot_a/.
+        directories[path] = directories.get(path) or Directory(run, path)
+        path = posixpath.dirname(path)
+    problems = (pointer_problem(run, directory) for directory in directories.values())
     if problem := next(filter(None, problems), ""):
         status.bad_pointer = problem
         status.problems.append(f"{problem}; restore that checkpoint, or point to a complete one")

@@ -229,7 +229,8 @@ class SafeStore(StoreTargets):
             joined=tuple(each for each, whole in notes.joined.items() if whole == record.name),
         )  # fmt: skip
 
-    async def _manifest_of(self, record: SeriesRecord, checkpoint: WholeSave) -> Manifest:
+    async def _manifest_of(self, series: KeptSeries, checkpoint: WholeSave) -> Manifest:
+        record = series.record
         files = [
             ListedFile.of(each) async for batch in in_batches(checkpoint.files) for each in batch
         ]
@@ -246,7 +247,7 @@ class SafeStore(StoreTargets):
             carried=checkpoint.carried,
             habit=checkpoint.habit,
             doubt=checkpoint.doubt,
-            beside=files_beside(record, checkpoint),
+            beside=files_beside(series, checkpoint),
             companions=fixed_companions(self._book, record),
         )
 
@@ -339,7 +340,7 @@ class SafeStore(StoreTargets):
             elif not self._lessons.issuperset(self._book.notes.rotated):
                 await self._write_lessons()
             elif target is not None and await self._has_all_parts(series, target):
-                await self._write(key, await self._manifest_of(series.record, target))
+                await self._write(key, await self._manifest_of(series, target))
                 state.has_manifest = True
                 series.note_manifest_written(target)
             elif _has_no_checkpoint(series) and state.has_manifest is not False:
@@ -456,7 +457,7 @@ class SafeStore(StoreTargets):
         checkpoint, name = await self._found.checkpoint_of(series), series.record.name
         if checkpoint is None or await self._read(unfinished_key(name)):
             return None  # with a mark, the objects may be half of a first save
-        manifest = await self._manifest_of(series.record, checkpoint)
+        manifest = await self._manifest_of(series, checkpoint)
         await self._write(manifest_key(name), manifest)
         return manifest
 

@@ -19,6 +19,7 @@ from tests.support.tiers import mostly_long
 pytestmark = pytest.mark.slow
 
 RARE_SEEDS = 1090, 1091, 1097, 1101, 3094  # slots, deltas, a pause after the first mkdir
+RARE_DELETIONS = 1038, 1044, 1052, 1075, 1193  # another part, a slot, an early state, a pointer
 FAULTS = {
     ("one", 2049): "a new file outside of any save is lost, and gives EIO",
 }
@@ -109,7 +110,10 @@ def test_a_declared_save_waits_only_for_its_upload(kind, seed):
 @pytest.mark.parametrize(
     ("kind", "seed"),
     mostly_long(
-        [(kind, seed) for kind in claims.KINDS for seed in range(20)], ("deleted", 0), ("copied", 1)
+        [(kind, seed) for kind in claims.KINDS for seed in range(20)]
+        + [("deleted", seed) for seed in RARE_DELETIONS],
+        ("deleted", 0),
+        ("copied", 1),
     ),
 )
 def test_status_calls_nothing_safe_that_does_not_load(kind, seed):
