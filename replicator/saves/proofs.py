@@ -169,13 +169,18 @@ def _lists(manifest: Manifest, file: SavedFile) -> bool:
     )
 
 
-def files_beside(series: KeptSeries, checkpoint: WholeSave) -> tuple[str, ...]:
+def files_beside(book: SeriesBook, series: KeptSeries, checkpoint: WholeSave) -> tuple[str, ...]:
     """Returns the state that a job has saved with a checkpoint outside its series: state.json above actor/."""
     files = list(series.record.companions.get(checkpoint.saved_ns, ()))
     if not checkpoint.pointers:  # `latest` names actor/, and ends critic/ too
         files += (one for one in series.trackers.values() if one.mtime_ns >= checkpoint.saved_ns)
     keys = (file.key for file in files if not file.key.endswith("/"))
-    return tuple(itertools.islice(filter(_may_be_needed, keys), MAX_BESIDE))
+
+    def is_needed(key: str) -> bool:
+        group = book.group_of(key)  # critic/step_5.pt belongs to actor/step_5.pt
+        return _may_be_needed(key) or (group is not None and group.label == checkpoint.label)
+
+    return tuple(itertools.islice(filter(is_needed, keys), MAX_BESIDE))
 
 
 def _may_be_needed(key: str) -> bool:

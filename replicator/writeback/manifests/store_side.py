@@ -247,7 +247,7 @@ class SafeStore(StoreTargets):
             carried=checkpoint.carried,
             habit=checkpoint.habit,
             doubt=checkpoint.doubt,
-            beside=files_beside(series, checkpoint),
+            beside=files_beside(self._book, series, checkpoint),
             companions=fixed_companions(self._book, record),
         )
 
