@@ -11,6 +11,7 @@ import itertools
 import os
 import posixpath
 import re
+from collections.abc import Iterable
 
 from fs.checkpoints import vocabulary
 from fs.checkpoints.completeness import role_of
@@ -23,13 +24,13 @@ from mount.cli.checkpoints.finder import Directory
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.other_saves import holds_data
 from mount.protocol.answers import FileReport
-from mount.protocol.errors import Denied
+from mount.protocol.calls import entries
+from mount.protocol.errors import Denied, NoSuchFile
 from mount.system.run_dir import RunDir
 
 MAX_POINTERS = 8  # the newest small files of a directory that are read
-_RESUME = re.compile(
-    "resume|restart|manifest|checkpoint|ckpt", re.IGNORECASE
-)  # but not init_from.txt
+# resume.json may lead a job to its checkpoint, and init_from.txt does not
+_RESUME = re.compile("resume|restart|manifest|checkpoint|ckpt", re.IGNORECASE)
 _NUMBER = re.compile(r"\d+")
 
 
@@ -50,8 +51,11 @@ def pointer_problem(run: RunDir, directory: Directory) -> str:
             return f"{name} is empty"
         with contextlib.suppress(OSError):  # it was just removed, or is private
             text = read_pointer(run.local_path(path), is_link=entry.kind == "symlink")
-            if problem := _problem_of(
-                run, directory, path, text, is_tracker=_is_tracker(name, entry)
+            is_tracker = _is_tracker(name, entry)
+            problem = _problem_of(run, directory, path, text, is_tracker=is_tracker)
+            # The job may have saved and moved its pointer since the listing.
+            if problem and problem == _problem_of(
+                run, Directory(run, directory.relative), path, text, is_tracker=is_tracker
             ):
                 return f"{name} names {problem}"
     return ""
@@ -93,6 +97,8 @@ def _problem_of(
         # The run was renamed. A path outside this mount may be that of a container.
         if word.startswith(top + "/") and not glob.glob(glob.escape(word) + "*"):
             return f"{word}, which does not exist"
+    if part := _missing_part(run, directory, words):
+        return f"{part}, which does not exist"
     for candidate in directory.newest_first():
         if mentions(key_of(path), text, candidate.group):
             checkpoint = directory.examine(candidate)
@@ -135,6 +141,22 @@ def _problem_of(
         if is_checkpoint:
             return f"{word}, which does not exist"
     return ""
+
+
+def _missing_part(run: RunDir, directory: Directory, words: Iterable[str]) -> str:
+    """Returns actor/step_7.pt, if only critic/step_7.pt is left of the newest files in a pointer."""
+    steps = {word: _numbers(without_ranks(word)) for word in words if has_weights_suffix(word)}
+    newest = max(steps.values(), default=[])
+    parts = [word for word in steps if newest and steps[word] == newest]
+    missing = []
+    for word in (parts := [word for word in parts if not word.startswith(("/", ".."))]):
+        try:
+            next(entries(run, posixpath.normpath(f"{directory.relative}/{word}")))
+        except NoSuchFile:
+            missing.append(word)
+        except Denied:
+            continue
+    return missing[0] if 0 < len(missing) < len(parts) else ""
 
 
 def _may_be_of_save(entry: FileReport) -> bool:

@@ -20,7 +20,7 @@ import msgspec
 
 from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import is_best
+from fs.checkpoints.names import is_best, recognise
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
@@ -178,7 +178,7 @@ def run_status(
         f"a save may be broken: {why}" for why in reasons.values()
     ]
     if vouches:
-        _add_doubts(status, run, top, numbered, saves)
+        _add_doubts(status, run, top, numbered, saves, others)
     if top.is_offline:
         status.is_known = False  # other nodes may have saved since
     if facts.is_keeper_silent:
@@ -192,11 +192,16 @@ def _directory(run: RunDir, relative: str, only: str = "") -> Directory:
 
 
 def _add_doubts(
-    status: RunStatus, run: RunDir, top: Directory, numbered: Directory, saves: list[_Listed]
+    status: RunStatus,
+    run: RunDir,
+    top: Directory,
+    numbered: Directory,
+    saves: list[_Listed],
+    others: Files,
 ) -> None:
     """Adds why the job may not resume, although the files of its newest save are intact."""
     if newest := next((save for save in saves if not save.problem), None):
-        status.unproven = _doubt_about(run, top, newest)
+        status.unproven = _doubt_about(run, top, newest) or _lacking_weights(newest, others)
     if not status.problems:  # actor/ is whole, and critic/ is not
         status.problems = [
             f"a save in {one.key or './'} is damaged: {one.reason}" for one in top.damaged
@@ -227,6 +232,14 @@ def _doubt_about(run: RunDir, top: Directory, listed: _Listed) -> str:
         return ""
     largest = max(files, key=lambda path: files[path].size_bytes)
     return top.doubt_about(files, doubts_about(run, top.relative, [largest]).get(largest, ""))
+
+
+def _lacking_weights(listed: _Listed, others: Files) -> str:
+    """Returns a doubt about epoch_7.json, if the weights of the run end with actor/epoch_6.pt."""
+    if not listed.save.numbers or any(itertools.starmap(holds_data, listed.files.items())):
+        return ""
+    steps = {group.numbers for group in filter(None, map(recognise, others))}
+    return "it has no weights" if steps and listed.save.numbers not in steps else ""
 
 
 def _broken_since(saves: list[_Listed], others: Files) -> Iterator[tuple[str, int]]:

@@ -19,7 +19,7 @@ from tests.support.tiers import mostly_long
 pytestmark = pytest.mark.slow
 
 RARE_SEEDS = 1090, 1091, 1097, 1101, 3094  # slots, deltas, a pause after the first mkdir
-RARE_DELETIONS = 1038, 1044, 1052, 1075, 1193, 2040, 2110  # parts, slots, state and pointers
+RARE_DELETIONS = 1038, 1044, 1052, 1075, 1193, 2040, 2110, 2204  # parts, slots, state, pointers
 FAULTS = {
     ("one", 2049): "a new file outside of any save is lost, and gives EIO",
 }
