@@ -83,6 +83,7 @@ class CacheOptions(NamedTuple):
     - *may_wait*: see fs.cache.replica_reader.
     - *expects_room*: see fs.cache.space.room_waits. With it, a call waits beyond *full_wait_s* for a slow or silent
       store.
+    - *reads_per_block*: see fs.storage.base.Limits.
     """
 
     fetch_concurrency: int = 8
@@ -98,3 +99,4 @@ class CacheOptions(NamedTuple):
     program_of: Callable[[Op], Hashable | None] = lambda op: None
     expects_room: Callable[[], Awaitable[bool]] | None = None
     may_wait: Callable[[], bool] = lambda: True
+    reads_per_block: int = 1

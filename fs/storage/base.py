@@ -194,6 +194,7 @@ class Limits(NamedTuple):
 
     *names_are_paths*: an object "a" and an object "a/b" cannot both exist.
     *cheap_heads*: `head` is so cheap that listing many objects instead saves nothing.
+    *reads_per_block*: among so many requests it pays to divide a block that is urgent. A power of two.
     """
 
     min_part_bytes: int
@@ -202,6 +203,7 @@ class Limits(NamedTuple):
     max_key_bytes: int
     names_are_paths: bool = False
     cheap_heads: bool = False
+    reads_per_block: int = 1
 
 
 class ObjectStore(Protocol):

@@ -84,6 +84,7 @@ class Cache:
                 lambda op: program_of(core.kernel.calls.pid_of(op.op_id)),
                 cycles.expects_room.stand_in() if is_patient else None,
                 cycles.may_wait.stand_in() if in_cluster else lambda: True,
+                1 if resources.store is None else resources.store.limits.reads_per_block,
             ),
         )
         self.scrubber = Scrubber(

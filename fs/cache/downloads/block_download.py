@@ -109,6 +109,11 @@ class BlockDownloader:
         self._shared_slots = RequestSlots(max(1, self.concurrency // TRANSFERS_PER_SHARED))
         self.windows = Windows()
 
+    def most_requests(self, file: PartialFile) -> int:
+        """Returns among how many requests it pays to divide a block."""
+        is_suited = file.block_bytes == RANGE_BYTES and not file.is_on_disk
+        return self._options.reads_per_block if is_suited and not file.comes_from_nodes else 1
+
     async def name_nodes(self, file: PartialFile, blocks: range) -> int:
         """Asks the finder about blocks, unless it has answered. Returns how many of the first have one source."""
         named, finder = file.named, self._options.finder
@@ -158,7 +163,12 @@ class BlockDownloader:
                 await self._require_room(file, arena_bytes)
             # reserved without a wait since the check, so that concurrent downloads do not count on the same space
             with self._reserving(arena_bytes):
-                if await self._try_block(file, run.next, source, expected) or file.is_closed:
+                if (
+                    await self._try_block(
+                        file, run.next, source, expected, 1 if first else run.requests
+                    )
+                    or file.is_closed
+                ):
                     for found in source.used:
                         self._arena.sources.note(file.ino, file.version, found.key)
                     return run.next + 1
@@ -290,22 +300,29 @@ class BlockDownloader:
         return True
 
     async def _try_block(
-        self, file: PartialFile, block: int, source: ReplicaReader, expected: bytes | None
+        self,
+        file: PartialFile,
+        block: int,
+        source: ReplicaReader,
+        expected: bytes | None,
+        requests: int,
     ) -> bool:
         """Asks any copies for a block, in concurrent ranges. Returns whether it has arrived intact.
 
-        *expected*: its checksum according to another node, if the file has none.
+        *expected*: its checksum according to another node, if the file has none. *requests*: for each RANGE_BYTES.
         """
         offset, length = file.extent(block)
-        starts = iter(range(offset, offset + length, RANGE_BYTES))
-        # without a piece table, a large block can be verified only when all its ranges have arrived
-        of_range, of_block = (file.digests, None) if length <= RANGE_BYTES else (None, file.digests)
+        range_bytes = RANGE_BYTES >> (requests.bit_length() - 1)
+        starts = iter(range(offset, offset + length, range_bytes))
+        # a block of several ranges can be verified only when all of them have arrived
+        of_range, of_block = (file.digests, None) if length <= range_bytes else (None, file.digests)
+        is_divided = range_bytes < length <= RANGE_BYTES
         checksum, missing_bytes = BlockChecksum(offset), length
         errors: list[Unreadable] = []
         arrived: dict[int, bytes] = {}
 
         def add_to_checksum(offsets: range, is_intact: bool) -> None:
-            if of_block is not None and (fd := file.descriptor()) is not None:
+            if (of_block is not None or is_divided) and (fd := file.descriptor()) is not None:
                 try:
                     with self.windows.lend(RANGE_BYTES, length) as window:
                         checksum.add(fd, offsets, window)
@@ -317,7 +334,7 @@ class BlockDownloader:
             for start in starts:
                 if errors or file.is_closed:
                     return
-                offsets = range(start, min(start + RANGE_BYTES, offset + length))
+                offsets = range(start, min(start + range_bytes, offset + length))
                 stream = StreamedRange(
                     offsets, partial(_write_unless_closed, file), of_range, arrived.__setitem__
                 )
@@ -338,7 +355,7 @@ class BlockDownloader:
             file.scopes.add(scope)
             try:
                 async with trio.open_nursery() as nursery:
-                    for _ in range(1, min(self.concurrency, -(-length // RANGE_BYTES))):
+                    for _ in range(1, min(self.concurrency, -(-length // range_bytes))):
                         nursery.start_soon(download_some)
                     await download_some()
                 if file.disk_error is not None and not file.is_closed:
@@ -347,6 +364,8 @@ class BlockDownloader:
                 file.scopes.remove(scope)
         if errors and not scope.cancel_called:
             raise errors[0]
+        if is_divided:
+            arrived = {} if missing_bytes else {offset: checksum.digest()}
         if expected is not None and arrived.get(offset) != expected:
             return False
         self._arrived_checksums(file).update(arrived)

@@ -19,6 +19,7 @@ class BlockRun:
 
     def __init__(self, first: int, count: int) -> None:
         self.next, self.end = first, first + count
+        self.requests = 1  # that share a single block
         self.stream: StreamedRange | None = None
         self.awaited: set[int] = set()
         self.has_news = trio.Event()

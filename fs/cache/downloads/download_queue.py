@@ -1,12 +1,12 @@
 """Decides when each block is downloaded.
 
 Invariants:
-- Random reads download only the blocks they need. For sequential reads, a growing number of blocks is fetched
-  ahead. Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not
+- Random reads download only the blocks they need. For a load, a growing number of blocks is fetched ahead
+  (fs.cache.downloads.readahead). Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not
   cancel the download.
 - The file with the fewest running downloads is next, so a file on a slow node does not keep all requests.
 - Queued neighbours are downloaded as one run (fs.cache.downloads.block_download). Runs from the store leave no request
-  unused.
+  unused. While a reader waits for a bucket, unused requests share the blocks instead.
 - A reader that jumps into a run does not wait for the blocks before its own: the run ends there.
 """
 
@@ -41,6 +41,7 @@ GATHER_S = 0.1
 MAX_RUN_BLOCKS = 32
 NODE_RUN_BLOCKS = 4  # at least: a node sends them in the time that the store needs for one
 NEAR_BLOCKS = 2  # a sequential reader waits for the arriving block of a run, or for the next
+SHARED_REQUESTS = 64  # with more, divided blocks cost more CPU time than they save
 AHEAD_STEPS = 4  # readahead advances by this part of its depth, so that its blocks form runs
 
 
@@ -83,12 +84,12 @@ class DownloadQueue:
             file.used_s[block] = now_s
         if file.is_buffered:
             self._buffer.note_read(file, blocks, offset + size)
-        ahead_bytes = file.streams.note(offset, size, file.ahead_bytes)
-        end = min(file.size, offset + size + ahead_bytes)
-        if end < file.size and (step := ahead_bytes // AHEAD_STEPS // RANGE_BYTES) > 1:
-            end -= end % (step * RANGE_BYTES)
-        if end > offset + size:
-            self.fetch_ahead(file, file.blocks(offset + size, end - offset - size))
+        ahead = file.readahead.note(offset, size, file.ahead_bytes)
+        if (step := len(ahead) // AHEAD_STEPS) > 1 and not file.readahead.is_growing:
+            if (after := ahead[-1] + 1) * RANGE_BYTES < file.size and after > ahead[0]:
+                del ahead[len(ahead) - after % step :]
+        if ahead:
+            self.fetch_ahead(file, (one * RANGE_BYTES // file.block_bytes for one in ahead))
 
     def fetch_ahead(self, file: PartialFile, blocks: Iterable[int]) -> None:
         for block in blocks:
@@ -210,6 +211,9 @@ class DownloadQueue:
     async def _download(self, file: PartialFile, run: BlockRun) -> None:
         """Downloads a run or its first blocks, records the result and wakes the readers."""
         requests, failure = self._request_count(file, run.next), None
+        if run.end - run.next == 1 and (file.is_awaited or file.readahead.is_growing):
+            share = min(self._concurrency, SHARED_REQUESTS) // len(self._runs)
+            run.requests = max(1, min(self._downloader.most_requests(file), share))
         file.failed.pop(run.next, None)
         reads_in_steps.set(run.next in file.guessed)
         try:
@@ -234,7 +238,7 @@ class DownloadQueue:
             self._running_requests -= requests
         self._start_queued()
         if not self._running_requests:
-            self._downloader.windows.free()
+            await self._downloader.windows.free()
 
     async def _download_blocks(self, file: PartialFile, run: BlockRun) -> None:
         def keep_only(count: int) -> None:

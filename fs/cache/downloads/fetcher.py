@@ -150,6 +150,8 @@ class Fetcher:
         file = self._files.get(ino)
         if file is None or file.overflow is not None or offset + size > file.size:
             return None
+        if file.readahead.is_growing:
+            return None  # it would learn too late of the reads that threads answer
         after = _lent_until(file, file.blocks(offset, size).stop)
         size = min(file.size, after * file.block_bytes) - offset
         fd = held.enter_context(self.lend(ino, file.version, offset, size))

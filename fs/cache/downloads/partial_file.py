@@ -26,7 +26,7 @@ import trio
 
 from fs.cache.arena import data_name
 from fs.cache.downloads.block_run import BlockRun
-from fs.cache.downloads.readahead import ReadaheadStreams
+from fs.cache.downloads.readahead import Readahead
 from fs.cache.open_files import OpenFiles
 from fs.cache.replica_reader import (
     ReplicaReader,
@@ -88,7 +88,7 @@ class PartialFile:
         self.named: dict[int, str | None] = {}
         self.closed = trio.Event()
         self.failed: dict[int, tuple[float, Unreadable]] = {}
-        self.streams = ReadaheadStreams()
+        self.readahead = Readahead(attr.size)
         # by the block before which a permit of the direct lane ends: where the reads under it begin
         self.unseen_from: dict[int, int] = {}
         self.full_requests = 0
@@ -156,6 +156,11 @@ class PartialFile:
     def run_of(self, block: int) -> BlockRun:
         """Returns the run with a block that is being downloaded."""
         return next(run for run in self.runs if run.next <= block < run.end)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a reader waits for a block."""
+        return any(block >= run.next for run in self.runs for block in run.awaited)
 
     def has(self, blocks: range) -> bool:
         return 0 not in self.valid[blocks.start : blocks.stop]

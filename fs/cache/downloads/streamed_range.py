@@ -24,7 +24,7 @@ from fs.storage.base import RangeReader
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests
 from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer
 from fs.storage.piece_tables import REPLICA_PREFIX
-from fs.threads import untouched_buffer
+from fs.threads import run_in_thread, untouched_buffer
 
 WINDOW_BYTES = 2 << 20  # a whole record (replicator.cluster.transport.records), which saves a copy
 
@@ -58,9 +58,11 @@ class Windows:
     def __init__(self) -> None:
         self._spare: dict[int, list[Buffer]] = {MIN_BLOCK_BYTES: [], WINDOW_BYTES: []}
 
-    def free(self) -> None:
-        for spare in self._spare.values():
-            spare.clear()
+    async def free(self) -> None:
+        """Frees the spare buffers in a thread: 128 of them take half a second."""
+        buffers = [buffer for spare in self._spare.values() for buffer in _take_all(spare)]
+        if buffers:
+            await run_in_thread(buffers.clear)
 
     @contextlib.contextmanager
     def lend(self, size_bytes: int, range_bytes: int) -> Iterator[memoryview]:
@@ -74,6 +76,12 @@ class Windows:
             buffer = new_buffer(size_bytes)
         yield memoryview(buffer)
         self._spare[size_bytes].append(buffer)
+
+
+def _take_all(buffers: list[Buffer]) -> Iterator[Buffer]:
+    with contextlib.suppress(IndexError):  # a late thread may take one too
+        while True:
+            yield buffers.pop()
 
 
 class _Ended(Exception):

@@ -53,6 +53,7 @@ LIMITS = Limits(
     max_parts=10_000,
     max_copy_bytes=MAX_COPY_BYTES,
     max_key_bytes=1024,
+    reads_per_block=4,  # one connection needs longer for 8 MiB than for its first byte
 )
 PROBE_AFTER = (
     100  # completed uploads; the probe takes six requests, and may save one for each later upload

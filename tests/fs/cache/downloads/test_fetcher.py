@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 import trio
 
-from fs.cache.downloads.readahead import FIRST_BYTES, ReadaheadStreams
 from fs.cache.replica_reader import BAD_ATTEMPTS, FoundBlock
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
@@ -164,17 +163,6 @@ def test_transfers_sets_the_number_of_downloads(make: Make) -> None:
         assert node.store.most_at_once == count
 
     run(make(transfers=count), test)
-
-
-def test_readahead_grows_only_for_sequential_reads() -> None:
-    streams = ReadaheadStreams()
-    assert streams.note(0, 4096, 1 << 30) == FIRST_BYTES
-    assert streams.note(500 * MIB, 4096, 1 << 30) == 0
-    last = 0
-    for at in range(4096, 10 * MIB, 128 << 10):
-        last = streams.note(at, 128 << 10, 64 * MIB)
-    assert last == 64 * MIB
-    assert streams.note(800 * MIB, 4096, 1 << 30) == 0
 
 
 def test_a_block_is_downloaded_once_for_all_readers(make: Make) -> None:
