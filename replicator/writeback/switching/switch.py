@@ -34,6 +34,7 @@ from fs.storage.manifests import spare_key, write_record
 from fs.storage.object_metadata import metadata_of
 from fs.storage.ownership import is_shared
 from fs.threads import for_each, in_slices, run_in_thread
+from fs.writers.writes import Writer
 from replicator.saves.book import KeptSeries
 from replicator.writeback.context import CutOutdated, Events, TransferContext
 from replicator.writeback.cutting.cutter import Cut
@@ -49,7 +50,7 @@ from replicator.writeback.staging.parts import Parts
 from replicator.writeback.switching.moves import JobRenames, MovePlanner, moved_row
 from replicator.writeback.switching.objects import ObjectChanges
 from replicator.writeback.switching.spare_copies import SpareCopies
-from replicator.writeback.switching.switch_order import SwitchStep, order_steps
+from replicator.writeback.switching.switch_order import SwitchStep, order_steps, shards_of
 from replicator.writeback.transfer.object_writer import MovedObject, ObjectWriter
 from replicator.writeback.transfer.remains import Remains
 
@@ -239,8 +240,19 @@ class Switch:
                 if offset is not None and found.old == self._objects.get(found.key):
                     self._appended[found.key] = offset
         open_keys = self.outputs.open_keys()
-        order = partial(order_steps, backups=planner.backups, open_keys=open_keys)
+        saves = await run_in_thread(shards_of, rest.uploads, await self._writers_of(rest.uploads))
+        order = partial(order_steps, backups=planner.backups, open_keys=open_keys, saves=saves)
         return await run_in_thread(order, rest, planner.groups, job)
+
+    async def _writers_of(self, uploads: list[Difference]) -> dict[str, Writer]:
+        """Returns the processes that have written the synced files, by key."""
+        known, writers = self.differences.book.writers, {}
+        async for found in in_slices(uploads):
+            if found.new and found.is_synced:
+                write = known.last_write(self.transfer.index.node_ids.ino(found.new.attr.ino))
+                if write and (writer := known.get(write.writer)):
+                    writers[found.key] = writer
+        return writers
 
     async def _check_appends(self, directory: PlainDirectory, uploads: list[Difference]) -> None:
         """Finds the outputs that were edited unseen. Their appends would fail when other names have changed already."""

@@ -2,20 +2,23 @@
 
 Invariants:
 - Synced outputs come first, because the job may have synced a part of them before any other change.
-- No change passes a synced file that was closed before it. Above `MAX_WAITS`, files of one role may, and then all.
+- No change passes a synced file that was closed before it, except another shard of the same save. Above `MAX_WAITS`, files of one role may, and then all.
 - The rename of a file passes no earlier change. A directory passes those that are not synced: they may be its markers.
 - Pointers and deletions come last. Inside a step, the order is that of the plan (replicator.writeback.planning.plan).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from fs.checkpoints.completeness import role_of
-from fs.checkpoints.kinds import WEIGHTS, kind_of
+from fs.checkpoints.names import without_ranks
+from fs.checkpoints.pointers import is_index
 from fs.metadata.usage import FileUse
 from fs.storage.base import Move
 from fs.storage.nested_stores import prefixes_above
+from fs.writers.writes import Writer
 from replicator.writeback.planning.differences import Difference
 from replicator.writeback.planning.plan import (
     PathSet,
@@ -39,8 +42,9 @@ def order_steps(
     *,
     backups: Collection[str],
     open_keys: Collection[str] = (),
+    saves: Mapping[str, str] = {},
 ) -> list[SwitchStep]:
-    """Divides a plan into steps. *backups*: see replicator.writeback.switching.moves."""
+    """Divides a plan into steps. *backups*: see replicator.writeback.switching.moves. *saves*: see `shards_of`."""
     moved_ns = {key: group.at_ns for group in groups for key in _keys_of(group)}
     renamed_ns = sorted(one.at_ns for one in groups if not _keys_of(one)[0].endswith("/"))
 
@@ -91,11 +95,35 @@ def order_steps(
     waves += ([one] for one in outputs) if len(outputs) <= MAX_WAITS else (grown, edited)
     output_keys = {found.key for found in outputs}
     early = [found for found in sidecars if database_key(found.key) in output_keys]
-    waves += early, *_in_waves(events)
+    waves += early, *_in_waves(events, saves)
     waves[-1] = [*waves[-1], *last]
     waves.append([found for found in sidecars if found not in early])
     waves.append([found for found in plan.uploads if found.key in late])
     return _as_steps(plan._replace(first=first), waves, free_ns)
+
+
+def shards_of(uploads: Sequence[Difference], writers: Mapping[str, Writer]) -> dict[str, str]:
+    """Returns the synced files that have no order among themselves, each with a name for its save.
+
+    *writers*: the process that has written each file, if it is known.
+    """
+    synced = {one.key: one for one in uploads if one.is_synced and not one.is_output}
+    saves: dict[str, str] = {}
+    by_name = defaultdict[str, list[Difference]](list)
+    for key, found in synced.items():
+        if key in writers and found.is_data:
+            by_name[without_ranks(key)].append(found)
+    for name, files in by_name.items():
+        # Each rank has written its model_rank3.pt. But one process has written shard_0.npy, and then shard_1.npy.
+        ranks = {writers[one.key].id: writers[one.key].born_ns for one in files}
+        first_ns = min(one.new.attr.ctime_ns for one in files if one.new)
+        if len(ranks) == len(files) and max(ranks.values()) < first_ns:
+            saves |= {one.key: name for one in files}
+    for index in uploads:
+        # .metadata names __0_0.distcp and __0_1.distcp, and appears after both.
+        if is_index(index.key):
+            saves |= {key: index.key for key in index.new_names if key in synced}
+    return saves
 
 
 def _is_written_once(found: Difference, open_keys: Collection[str]) -> bool:
@@ -134,22 +162,16 @@ def _without_gaps(plan: Plan, job: JobRenames) -> tuple[list[Difference], set[st
     return first, late
 
 
-def _in_waves(events: list[_Event]) -> list[list[_Event]]:
+def _in_waves(events: list[_Event], saves: Mapping[str, str]) -> list[list[_Event]]:
     """Divides events into lists of one group and lists of uploads. The last is one of uploads."""
 
     def is_alike(synced: Difference, later: Difference) -> bool:
         return role_of(synced.key) == role_of(later.key)
 
-    def is_of_other_rank(synced: Difference, later: Difference) -> bool:
-        assert synced.new is not None
-        is_weights = synced.checkpoint or kind_of(synced.key) is WEIGHTS
-        return (
-            bool(is_weights)
-            and later.since_ns < synced.new.attr.ctime_ns
-            and is_alike(synced, later)
-        )
+    def is_of_same_save(synced: Difference, later: Difference) -> bool:
+        return synced.key in saves and saves[synced.key] == saves.get(later.key)
 
-    for may_pass in (is_of_other_rank, is_alike, None):
+    for may_pass in (is_of_same_save, is_alike, None):
         waves: list[list[_Event]] = []
         waiting: list[_Event] = []
         synced, waits = None, 0  # the last synced file among `waiting`

@@ -125,7 +125,7 @@ class NodeQueues:
 
     def add(self, node: str, size_bytes: int, upload: _Work) -> None:
         """Queues an upload for a node; "" is this one."""
-        is_short = bool(node) and size_bytes <= SHORT_BYTES
+        is_short = size_bytes <= SHORT_BYTES
         queue = node, is_short
         self._waiting[queue].append(upload)
         if self._running[queue] < (SHORT_AT_ONCE if is_short else self._at_once):
