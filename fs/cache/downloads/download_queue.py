@@ -2,8 +2,8 @@
 
 Invariants:
 - Random reads download only the blocks they need. For a load, a growing number of blocks is fetched ahead
-  (fs.cache.downloads.readahead). Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not
-  cancel the download.
+  (fs.cache.downloads.readahead). Each block is downloaded once, however many readers wait for it. A reader that
+  stops waiting does not cancel the download.
 - The file with the fewest running downloads is next, so a file on a slow node does not keep all requests.
 - Queued neighbours are downloaded as one run (fs.cache.downloads.block_download). Runs from the store leave no request
   unused. While a reader waits for a bucket, unused requests share the blocks instead.
@@ -85,11 +85,13 @@ class DownloadQueue:
         if file.is_buffered:
             self._buffer.note_read(file, blocks, offset + size)
         ahead = file.readahead.note(offset, size, file.ahead_bytes)
-        if (step := len(ahead) // AHEAD_STEPS) > 1 and not file.readahead.is_growing:
-            if (after := ahead[-1] + 1) * RANGE_BYTES < file.size and after > ahead[0]:
-                del ahead[len(ahead) - after % step :]
-        if ahead:
-            self.fetch_ahead(file, (one * RANGE_BYTES // file.block_bytes for one in ahead))
+        if not ahead:
+            return
+        step, end = len(ahead) // AHEAD_STEPS, ahead[-1] + 1
+        is_sliding = end - ahead[0] == len(ahead) and end * RANGE_BYTES < file.size
+        if step > 1 and is_sliding and not file.readahead.is_growing:
+            del ahead[len(ahead) - end % step :]
+        self.fetch_ahead(file, (block * RANGE_BYTES // file.block_bytes for block in ahead))
 
     def fetch_ahead(self, file: PartialFile, blocks: Iterable[int]) -> None:
         for block in blocks:

@@ -204,7 +204,9 @@ def _add_doubts(
         status.unproven = _doubt_about(run, top, newest) or _lacking_weights(newest, others)
     if not status.problems:  # actor/ is whole, and critic/ is not
         status.problems = [
-            f"a save in {one.key or './'} is damaged: {one.reason}" for one in top.damaged
+            f"a save in {one.key or './'} is damaged: {one.reason}"
+            for one in top.damaged
+            if not (newest and _is_before(one.paths, newest.save))
         ]
     directories = {one.relative: one for one in (top, numbered)}
     path = posixpath.dirname(newest.save.path) if newest else ""
@@ -232,6 +234,12 @@ def _doubt_about(run: RunDir, top: Directory, listed: _Listed) -> str:
         return ""
     largest = max(files, key=lambda path: files[path].size_bytes)
     return top.doubt_about(files, doubts_about(run, top.relative, [largest]).get(largest, ""))
+
+
+def _is_before(keys: Iterable[str], save: RunSave) -> bool:
+    """Returns whether some files are of a checkpoint that the job has left behind."""
+    groups = list(filter(None, map(recognise, keys)))
+    return bool(groups) and all(group.numbers < save.numbers for group in groups)
 
 
 def _lacking_weights(listed: _Listed, others: Files) -> str:

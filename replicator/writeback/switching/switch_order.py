@@ -2,7 +2,8 @@
 
 Invariants:
 - Synced outputs come first, because the job may have synced a part of them before any other change.
-- No change passes a synced file that was closed before it, except another shard of the same save. Above `MAX_WAITS`, files of one role may, and then all.
+- No change passes a synced file that was closed before it, except another shard of the same save.
+  Above `MAX_WAITS`, files of one role may, and then all.
 - The rename of a file passes no earlier change. A directory passes those that are not synced: they may be its markers.
 - Pointers and deletions come last. Inside a step, the order is that of the plan (replicator.writeback.planning.plan).
 """
