@@ -7,7 +7,7 @@ Invariants:
 - While this node is elected, it sends nothing for its predecessor.
   With SSE-KMS, a part that is sent again gets another ETag.
 - One file at a time gets most requests, and each other file gets one. So files end one after the other, and the next
-  order arrives before the link is idle.
+  order arrives before the link is idle. A file's turn ends when its last part has begun, so no answer holds it.
 """
 
 from __future__ import annotations
@@ -228,26 +228,29 @@ class FileUploader:
             etags = await self._retry(partial(self._stored_parts, order, size), report)
         report.sent_bytes = sum(lengths[number] for number in etags)
         missing = [number for number in reversed(lengths) if number not in etags]
-        waiting = trio.CancelScope()
+        has_turn, turn = trio.Event(), trio.CancelScope()
 
         async def send_rest() -> None:
             while missing:
                 number = missing.pop()
+                if not missing:
+                    turn.cancel()
                 etags[number] = await self._retry(partial(self._send_part, order, number), report)
                 report.sent_bytes += lengths[number]
-            waiting.cancel()
+
+        async def hold_turn() -> None:
+            with turn:
+                async with self._turn:
+                    has_turn.set()
+                    await trio.sleep_forever()
+            has_turn.set()
 
         async def send_in_turn() -> None:
-            with waiting:
-                await self._turn.acquire()
-            if waiting.cancelled_caught:
-                return
-            try:
-                await _side_by_side([send_rest] * int(self._caller.limiter.total_tokens))
-            finally:
-                self._turn.release()
+            await has_turn.wait()
+            await _side_by_side([send_rest] * int(self._caller.limiter.total_tokens))
 
-        await _side_by_side([send_rest, send_in_turn])
+        if missing:
+            await _side_by_side([send_rest, hold_turn, send_in_turn])
         return tuple(etags[number] for number in lengths)
 
     async def _stored_parts(self, order: FileOrder, size: int) -> dict[int, str]:

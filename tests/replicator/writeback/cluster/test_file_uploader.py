@@ -1,0 +1,52 @@
+"""The order in which a node sends the parts of several files."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import trio
+import trio.testing
+
+from fs.storage.retry import StoreCaller
+from fs.threads import for_each
+from replicator.cluster.transport.messages import FileOrder
+from replicator.writeback.cluster.file_uploader import FileUploader
+from replicator.writeback.cluster.order_messages import OrderReport
+
+TRANSFERS, PARTS = 8, 40
+
+
+def ends_of_files(count: int, slow_s: dict[tuple[int, int], float]) -> list[float]:
+    """Returns when each file is sent. A part takes a second, unless *slow_s* has its file and number."""
+    caller, ends_s = StoreCaller(trio.CapacityLimiter(TRANSFERS)), {}
+
+    async def upload_part(order: FileOrder, number: int) -> str:
+        async with caller.limiter:
+            await trio.sleep(slow_s.get((order.ino, number), 1))
+        return str(number)
+
+    versions = SimpleNamespace(upload_part=upload_part)
+    uploader = FileUploader(versions, None, caller, None, lambda: False, None)
+
+    async def send(ino: int) -> None:
+        await trio.sleep(ino / 1000)
+        order = FileOrder(ino, 1, key="k", upload_id="u", part_bytes=1)
+        etags = await uploader.send_parts(order, PARTS, OrderReport())
+        assert etags == tuple(map(str, range(1, PARTS + 1)))
+        ends_s[ino] = trio.current_time()
+
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(for_each, range(1, count + 1), send, count, clock=clock)
+    return [ends_s[ino] for ino in sorted(ends_s)]
+
+
+def test_a_slow_answer_does_not_hold_up_the_next_file():
+    slow, following = ends_of_files(2, {(1, PARTS): 100})
+    assert slow > 100
+    assert following < 2 * PARTS / (TRANSFERS - 1) + 2
+
+
+def test_files_end_one_after_the_other():
+    first, second, third = ends_of_files(3, {})
+    assert first + 3 < second < third - 3
+    assert third < 3 * PARTS / TRANSFERS + 1
