@@ -19,13 +19,15 @@ READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading,
 class FileBody:
     """A range of an open file as a request body, which is hashed while it is read. Does not close *fd*.
 
-    *expected*: its checksum as a part, if known. `read` raises ObjectChanged if the range has another one.
+    *expected*: its checksum as a part, if known. `read` raises ObjectChanged if the range has another one, and
+    once the request `is_abandoned`.
     """
 
     def __init__(self, fd: int, offset: int, length: int, expected: bytes = b"") -> None:
         self.expected = expected
         self.fd = fd
         self.offset = offset
+        self.is_abandoned = False  # then *fd* may be closed, or be another file
         self._length = length
         self._position = 0
         self._hash = xxhash.xxh3_128()
@@ -55,7 +57,11 @@ class FileBody:
         piece_bytes = MIN_BLOCK_BYTES - (self.offset + self._position) % MIN_BLOCK_BYTES
         wanted = max(0, min(READ_BYTES, piece_bytes, self._length - self._position)) if size else 0
         view = self._buffer[:wanted]
-        data = view[: os.preadv(self.fd, [view], self.offset + self._position)] if wanted else view
+        try:
+            count = os.preadv(self.fd, [view], self.offset + self._position) if wanted else 0
+        finally:
+            self.require_wanted()
+        data = view[:count]
         if self._position == 0:
             self._hash.reset()
             self._hashed, self._digest = 0, b""
@@ -70,6 +76,11 @@ class FileBody:
         if is_last and self.expected and self.digest() != self.expected:
             raise ObjectChanged(f"the part at offset {self.offset} has changed")
         return data
+
+    def require_wanted(self) -> None:
+        """Raises ObjectChanged if the request is abandoned."""
+        if self.is_abandoned:
+            raise ObjectChanged(f"the part at offset {self.offset} is no longer wanted")
 
     def digest(self) -> bytes | None:
         """Returns the checksum of the range as a part (fs.storage.checksums); None without a complete pass."""

@@ -91,6 +91,10 @@ class _StoreCall:
     sent_bytes: int = 0
 
 
+def _is_abandoned(body: object) -> bool:
+    return getattr(body, "is_abandoned", False)
+
+
 class MeteredStore:
     """Wraps *store* and counts its calls in `calls` (by operation and outcome) and `seconds` (latencies)."""
 
@@ -116,12 +120,13 @@ class MeteredStore:
         with self._lock:
             now_s, since_s = time.monotonic(), self._silent_since_s
             unsynced_bytes: Counter[str] = Counter()
-            for call in self._running:
+            running = [call for call in self._running if not _is_abandoned(call.body)]
+            for call in running:
                 if call.body is not None and call.body.tell() != call.sent_bytes:
                     call.sent_bytes, since_s[call.name] = call.body.tell(), now_s
                 if call.body is not None and call.sent_bytes == len(call.body):
                     unsynced_bytes[call.name] += call.sent_bytes
-            names = {call.name for call in self._running}.difference(_WHOLE_FILE_CALLS)
+            names = {call.name for call in running}.difference(_WHOLE_FILE_CALLS)
             due_s = (since_s[name] + unsynced_bytes[name] / SYNCED_BYTES_S for name in names)
             return max(0, now_s - min(due_s, default=now_s))
 
@@ -129,7 +134,8 @@ class MeteredStore:
     def _while_running(self, name: str, args: tuple[Any, ...]) -> Iterator[None]:
         body = args[_BODY_AT[name]] if name in _BODY_AT else None
         with self._lock:
-            if not any(other.name == name for other in self._running):
+            others = (other for other in self._running if not _is_abandoned(other.body))
+            if not any(other.name == name for other in others):
                 self._silent_since_s[name] = time.monotonic()
             self._running.add(call := _StoreCall(name, body if hasattr(body, "tell") else None))
         try:
@@ -152,7 +158,8 @@ class MeteredStore:
                 with self._while_running(name, args):
                     result = found(*args, **kwargs)
             except StoreError as error:
-                self._count(name, outcome_of(error), began_s, 0, 0, error)
+                if not any(map(_is_abandoned, args)):  # its timeout is no outage
+                    self._count(name, outcome_of(error), began_s, 0, 0, error)
                 raise
             sent = len(args[_BODY_AT[name]]) if name in _BODY_AT else 0
             received = 0

@@ -15,7 +15,8 @@ import math
 import os
 import random
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import trio
@@ -171,23 +172,18 @@ class StoreCaller:
 
     async def call(self, key: str, action: str, function: Callable[[], T]) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
-        return await self._call(key, action, function, self.limiter, waits_if_refused=True)
+        request = partial(run_in_thread, function, limiter=self.limiter)
+        return await self._call(key, action, request, waits_if_refused=True)
 
-    async def attempt(
-        self,
-        key: str,
-        action: str,
-        function: Callable[[], T],
-        limiter: trio.CapacityLimiter | None = None,
-    ) -> T:
-        """Like `call`, but raises KeyRefused if the store refuses. The key stays in `troubles` until `accept`.
+    async def attempt(self, key: str, action: str, function: Callable[[], T]) -> T:
+        """Like `call`, but raises KeyRefused if the store refuses. The key stays in `troubles` until `accept`."""
+        request = partial(run_in_thread, function, limiter=self.limiter)
+        return await self.attempt_async(key, action, request)
 
-        *limiter*: that of another node, if it sends the request.
-        """
+    async def attempt_async(self, key: str, action: str, request: Callable[[], Awaitable[T]]) -> T:
+        """Like `attempt`, for a request that has its own thread and limiter."""
         try:
-            return await self._call(
-                key, action, function, limiter or self.limiter, waits_if_refused=False
-            )
+            return await self._call(key, action, request, waits_if_refused=False)
         except StoreRefused as error:
             raise self.postpone(key, action, str(error)) from error
 
@@ -232,8 +228,7 @@ class StoreCaller:
         self,
         key: str,
         action: str,
-        function: Callable[[], T],
-        limiter: trio.CapacityLimiter,
+        request: Callable[[], Awaitable[T]],
         *,
         waits_if_refused: bool,
     ) -> T:
@@ -244,7 +239,7 @@ class StoreCaller:
         try:
             while True:
                 try:
-                    result = await run_in_thread(function, limiter=limiter)
+                    result = await request()
                     if refused:
                         self._retry_refused()
                     return result

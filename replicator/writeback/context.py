@@ -20,6 +20,7 @@ from fs.metadata.paths import ObjectKeys, paths_above
 from fs.posix.snapshots import Snapshot
 from fs.storage.base import ObjectStore, as_directory, lacks_space
 from fs.storage.checksums import Digests
+from fs.storage.part_requests import PartRequests
 from fs.storage.retry import StoreCaller
 from fs.storage.size_classes import BySize, hashing_limiters
 from fs.types import Attr, Fault, InodeNumber
@@ -219,10 +220,12 @@ class TransferContext:
         return self.open_files.arena
 
     @cached_property
-    def own_parts(self) -> trio.CapacityLimiter:
-        """The bound on the publisher's own parts. In a cluster they must not delay requests for other nodes."""
+    def own_parts(self) -> PartRequests:
+        """Sends the publisher's own parts. In a cluster they must not delay requests for other nodes."""
         limiter = self.caller.limiter
-        return limiter if self.remote is None else trio.CapacityLimiter(limiter.total_tokens)
+        if self.remote is not None:
+            limiter = trio.CapacityLimiter(limiter.total_tokens)
+        return PartRequests(self.store, limiter)
 
     @property
     def is_covered(self) -> bool:

@@ -56,6 +56,7 @@ class MovedStore:
 
     def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
         if isinstance(body, FileBody) and len(body) >= MIN_MOVED_BYTES:
+            body.require_wanted()
             order = PutPart(key, upload_id, number, body.offset, len(body), body.expected)
             if (result := self._order(order, body.fd, len(body))) is not None:
                 body.set_digest(result.digest)

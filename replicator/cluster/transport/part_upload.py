@@ -9,12 +9,14 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 
 import trio
 
 from fs.storage.base import ObjectChanged, ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.storage.body import FileBody
 from fs.storage.checksums import Digests, hash_file
+from fs.storage.part_requests import PartRequests
 from fs.storage.size_classes import BySize
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
@@ -37,7 +39,7 @@ class PartSender:
     ) -> None:
         self.priority = priority or PeerPriority()
         self._store = store
-        self._limiter = limiter
+        self._requests = PartRequests(store, limiter)
         self._hashing = BySize(lambda size: trio.Lock())
         self._cache: OrderedDict[tuple[InodeNumber, int, int], _Digests] = OrderedDict()
 
@@ -57,12 +59,12 @@ class PartSender:
             expected = known.of_part(offset, wanted.part_bytes)
         try:
             expected = expected or await self._checksum_of(wanted, number, fd, size)
-            body = FileBody(fd, offset, min(wanted.part_bytes, size - offset), expected)
+            new_body = partial(
+                FileBody, fd, offset, min(wanted.part_bytes, size - offset), expected
+            )
+            put = partial(self._store.put_part, wanted.key, wanted.upload_id, number)
             try:
-                return await run_in_thread(
-                    self._store.put_part, wanted.key, wanted.upload_id, number, body,
-                    limiter=self._limiter,
-                )  # fmt: skip
+                return await self._requests.send(put, new_body)
             except ObjectChanged:
                 self._cache.clear()
                 await self._checksum_of(

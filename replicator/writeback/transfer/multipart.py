@@ -85,11 +85,27 @@ def complete_upload(
     try:
         return store.complete(key, ready.upload_id, ready.parts, expect)
     except UploadMissing:
+        if parts := _rewritten_parts(store, key, ready):
+            return store.complete(key, ready.upload_id, parts, expect)
         info = store.head(key)  # an earlier attempt may have completed it
         meta = parse_metadata(info.meta, info.size)
         if (meta.version, meta.digests) != (version, ready.digests):
             raise
         return info.etag
+
+
+def _rewritten_parts(store: ObjectStore, key: str, ready: CompletedParts) -> list[tuple[int, str]]:
+    """Returns the parts of an upload if a late request has given one of them another ETag. Blocks.
+
+    That request had the same bytes (fs.storage.body). A store may keep the write that has ended last.
+    """
+    try:
+        listed = store.parts(key, ready.upload_id)
+    except (UploadMissing, StoreRefused):
+        return []
+    parts = [(part.number, part.etag) for part in listed]
+    is_whole = sum(part.size for part in listed) == ready.digests.size
+    return parts if is_whole and len(parts) == len(ready.parts) and parts != ready.parts else []
 
 
 def part_bytes_for(transfer: TransferContext, size: int) -> int:
@@ -277,24 +293,27 @@ class MultipartUpload:
         async def send(number: int) -> None:
             offset = (number - 1) * part_bytes
             length = min(part_bytes, self.size - offset)
-            body = FileBody(pin.fd, offset, length, part_digests[number - 1])
 
-            def put() -> str:
+            def new_body() -> FileBody:
+                self._bodies[number] = FileBody(pin.fd, offset, length, part_digests[number - 1])
+                return self._bodies[number]
+
+            def put(body: FileBody) -> str:
                 if pin.is_lost:
                     raise ObjectChanged("the contents are lost")
                 return transfer.store.put_part(key, upload_id, number, body)
 
             await transfer.priority.wait_for_turn()
-            self._bodies[number] = body
+            request = functools.partial(transfer.own_parts.send, put, new_body)
             try:
                 async with transfer.caller.pace.part() if remote else contextlib.nullcontext():
-                    etag = await transfer.caller.attempt(
-                        key, f"uploading part {number} of", put, transfer.own_parts
+                    etag = await transfer.caller.attempt_async(
+                        key, f"uploading part {number} of", request
                     )
             except ObjectChanged as error:
                 raise VersionLost(str(error)) from None
             finally:
-                del self._bodies[number]
+                self._bodies.pop(number, None)
             transfer.multipart_table.record_parts(self.entry_id, {number: etag})
             transfer.fault("upload:part")
             sent[number] = etag
