@@ -25,9 +25,12 @@ BYTES_PER_PART = 64 << 20  # four parts of the default size
 
 
 class PeerPriority:
-    """Knows whether this node is sending large replicas to other nodes."""
+    """Knows whether this node is sending large replicas to other nodes. *part_bytes*: the usual size of a part."""
 
-    def __init__(self, has_spare_cores: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self, has_spare_cores: Callable[[], bool] = lambda: True, part_bytes: int = BYTES_PER_PART
+    ) -> None:
+        self._part_bytes = part_bytes
         self._has_spare_cores = has_spare_cores
         self._running = 0
         self._credit_bytes, self._gap_s = 0, GAP_S
@@ -60,20 +63,20 @@ class PeerPriority:
         if expects_more:
             self._unfinished[ino] = now_s + STALL_S
 
-    async def wait_for_turn(self) -> None:
-        """Returns when the upload of a part may begin."""
+    async def wait_for_turn(self, size_bytes: int = 0) -> None:
+        """Returns when the upload of a part may begin. A large one counts as several."""
         if trio.current_time() < self._busy_until_s():
             async with self._looking:
-                await self._wait_while_busy()
+                await self._wait_while_busy(max(1, size_bytes // self._part_bytes))
 
-    async def _wait_while_busy(self) -> None:
+    async def _wait_while_busy(self, parts: int) -> None:
         while (now_s := trio.current_time()) < self._busy_until_s():
             if now_s >= self._paused_s + 2 * PAUSE_S:
                 self._paused_s = now_s
             if now_s >= self._paused_s + PAUSE_S:
                 return
             if self._credit_bytes >= BYTES_PER_PART:
-                self._credit_bytes -= BYTES_PER_PART
+                self._credit_bytes -= parts * BYTES_PER_PART
                 return
             await trio.sleep(POLL_S)
 

@@ -178,7 +178,10 @@ DESCRIPTIONS = {
         "durable": "the store for uploads: `s3://BUCKET/PREFIX` or a directory; empty: none",
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
-        "part_size": "size of a multipart-upload part; `5MiB` to `64MiB`; in a directory, the default means 256 MiB",
+        "part_size": (
+            "size of a multipart-upload part; `5MiB` to `64MiB`; the default grows to 128 MiB for large files, and "
+            "means 256 MiB in a directory"
+        ),
         "transfers": (
             "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 256. "
             "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 128"

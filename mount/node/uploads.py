@@ -64,8 +64,10 @@ class Uploads:
         )
         self.differences = self.schedule.differences
         self.differences.is_one_unit = resources.is_job
-        sizes = TransferSizes(part_bytes=settings.part_bytes())
-        if as_directory(store) is not None and sizes == TransferSizes():
+        sizes = TransferSizes()
+        if settings.part_bytes() != sizes.part_bytes:
+            sizes = TransferSizes(part_bytes=settings.part_bytes(), grown_part_bytes=0)
+        elif as_directory(store) is not None:
             sizes = TransferSizes(file_part_bytes=DIRECTORY_PART_BYTES)
         cores = SpareCores()
         if in_cluster:
@@ -90,7 +92,7 @@ class Uploads:
             holds=cache.manager.fetcher.holds,
             commits=cycles.commits.stand_in() if in_cluster else None,
             remote=cycles.remote_files.stand_in() if in_cluster else None,
-            priority=PeerPriority(cores.exist),
+            priority=PeerPriority(cores.exist, max(sizes.part_bytes, sizes.file_part_bytes)),
             wait_for_save=wait_for_save,
         )
         self.publisher = Publisher(self.transfer, self.schedule, core.tree, cycles.site.stand_in())

@@ -175,13 +175,15 @@ DAMAGED_COPY = (
 class TransferSizes:
     """Sizes and limits of uploads. *part_bytes* grows for files that would have too many parts.
 
-    *file_part_bytes*: a larger size for parts that are sent from a file, and so need no buffer.
+    *file_part_bytes*: a larger size for parts that are sent from a file, and so need no buffer. Those of a large file
+    grow up to *grown_part_bytes*: one prefix of Amazon S3 takes 3,500 parts a second, whatever their size.
     """
 
     part_bytes: int = 16 << 20
     single_put_bytes: int = 8 << 20
     uploads: int = 4
     file_part_bytes: int = 0
+    grown_part_bytes: int = 128 << 20
 
 
 @dataclass

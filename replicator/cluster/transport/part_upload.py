@@ -53,15 +53,14 @@ class PartSender:
         offset = (number - 1) * wanted.part_bytes
         if offset >= size:
             raise Refused("the part begins after the end of the file")
-        await self.priority.wait_for_turn()
+        length = min(wanted.part_bytes, size - offset)
+        await self.priority.wait_for_turn(length)
         expected = None
         if known is not None and (known.size, known.whole) == (size, wanted.whole):
             expected = known.of_part(offset, wanted.part_bytes)
         try:
             expected = expected or await self._checksum_of(wanted, number, fd, size)
-            new_body = partial(
-                FileBody, fd, offset, min(wanted.part_bytes, size - offset), expected
-            )
+            new_body = partial(FileBody, fd, offset, length, expected)
             put = partial(self._store.put_part, wanted.key, wanted.upload_id, number)
             try:
                 return await self._requests.send(put, new_body)

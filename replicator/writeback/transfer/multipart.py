@@ -52,6 +52,7 @@ from replicator.writeback.multipart_table import (
 log = logging.getLogger("ckptfs.upload")
 
 RETRY_S = 0.5
+ENOUGH_PARTS = 64  # of one file, to keep the connections of a node busy
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -108,10 +109,17 @@ def _rewritten_parts(store: ObjectStore, key: str, ready: CompletedParts) -> lis
     return parts if is_whole and len(parts) == len(ready.parts) and parts != ready.parts else []
 
 
-def part_bytes_for(transfer: TransferContext, size: int) -> int:
-    """Returns the size of the parts of a file."""
-    part_bytes = transfer.sizes.part_bytes
+def part_bytes_for(transfer: TransferContext, size: int, part_bytes: int = 0) -> int:
+    """Returns the smallest size of the parts of a file, from *part_bytes* or the configured size on."""
+    part_bytes = part_bytes or transfer.sizes.part_bytes
     while size > part_bytes * transfer.store.limits.max_parts:
+        part_bytes *= 2
+    return part_bytes
+
+
+def grown_part_bytes(transfer: TransferContext, size: int, part_bytes: int) -> int:
+    """Returns the size of the parts of a file if they need no buffer, from *part_bytes* on."""
+    while size > part_bytes * ENOUGH_PARTS and 2 * part_bytes <= transfer.sizes.grown_part_bytes:
         part_bytes *= 2
     return part_bytes
 
@@ -222,13 +230,19 @@ class MultipartUpload:
 
     async def _attempt(self) -> CompletedParts:
         """Uploads the parts that the store does not have yet. Raises VersionLost, UploadMissing."""
-        transfer = self._transfer
-        part_bytes = max(part_bytes_for(transfer, self.size), transfer.sizes.file_part_bytes)
+        part_bytes = self._part_bytes()
         if (completed := await self._delegate(part_bytes)) is not None:
             return completed
         if self._pin is None:
             raise VersionLost("no other node sends it")
         return await self._send_each_part(self._pin, part_bytes)
+
+    def _part_bytes(self) -> int:
+        transfer = self._transfer
+        least_bytes = max(part_bytes_for(transfer, self.size), transfer.sizes.file_part_bytes)
+        if self._earlier_entries(least_bytes):  # release 0.8.0 has begun it
+            return least_bytes
+        return grown_part_bytes(transfer, self.size, least_bytes)
 
     async def _delegate(self, part_bytes: int) -> CompletedParts | None:
         """Lets other nodes upload the whole file. None: they cannot, but may have sent some parts."""
@@ -303,7 +317,7 @@ class MultipartUpload:
                     raise ObjectChanged("the contents are lost")
                 return transfer.store.put_part(key, upload_id, number, body)
 
-            await transfer.priority.wait_for_turn()
+            await transfer.priority.wait_for_turn(length)
             request = functools.partial(transfer.own_parts.send, put, new_body)
             try:
                 async with transfer.caller.pace.part() if remote else contextlib.nullcontext():
