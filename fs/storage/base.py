@@ -302,6 +302,20 @@ class ObjectStore(Protocol):
         ...
 
 
+class CopyingStore(Protocol):
+    """The steps of a copy in parts, which each bucket has. They raise ObjectMissing, ObjectChanged."""
+
+    def start_copy(self, source: str, key: str, meta: Meta, etag: str) -> str:
+        """Starts a multipart upload with the metadata of a `copy`, and returns its ID. "": only `copy` keeps them."""
+        ...
+
+    def copy_part(
+        self, key: str, upload_id: str, number: int, source: str, etag: str, span: range
+    ) -> str:
+        """Makes the bytes *span* of an object a part. Returns its ETag. Also raises UploadMissing."""
+        ...
+
+
 @dataclass(frozen=True)
 class Move:
     """One rename(2) in a directory store. *ino*: the inode there.

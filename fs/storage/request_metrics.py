@@ -53,6 +53,7 @@ class Histogram:
 _CALLS = frozenset(
     "check put start put_part complete abort parts read_into read head list copy delete append".split()
 )
+_COUNTED_AS = {"start_copy": "start", "copy_part": "copy"}
 _BODY_AT = {"put": 1, "append": 1, "put_part": 3}  # position of the argument that is uploaded
 _WHOLE_FILE_CALLS = ("complete", "copy")  # these may take minutes in a healthy store
 _LOOKS = ("status", "open_object", "keys_in", "readable_keys_in")  # at a directory; not counted
@@ -149,6 +150,7 @@ class MeteredStore:
         found = getattr(self._store, name)
         if name in _LOOKS:
             return self._while_running(name, ())(found)
+        name = _COUNTED_AS.get(name, name)
         if name not in _CALLS:
             return found
 

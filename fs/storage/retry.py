@@ -170,9 +170,15 @@ class StoreCaller:
         self._wake_refused.set()
         self._wake_refused = trio.Event()
 
-    async def call(self, key: str, action: str, function: Callable[[], T]) -> T:
+    async def call(
+        self,
+        key: str,
+        action: str,
+        function: Callable[[], T],
+        limiter: trio.CapacityLimiter | None = None,
+    ) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
-        request = partial(run_in_thread, function, limiter=self.limiter)
+        request = partial(run_in_thread, function, limiter=limiter or self.limiter)
         return await self._call(key, action, request, waits_if_refused=True)
 
     async def attempt(self, key: str, action: str, function: Callable[[], T]) -> T:

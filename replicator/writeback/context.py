@@ -105,6 +105,19 @@ class RemoteFiles(Protocol):
         """
         ...
 
+    def helpers(self) -> list[str]:
+        """Returns the other nodes that answer."""
+        ...
+
+    async def copy_parts(
+        self, node: str, entry: UploadEntry, source: StoredObject
+    ) -> Sequence[str]:
+        """Lets a node copy all parts of a recorded upload from an object. Returns their ETags; none if it fails.
+
+        Raises UploadMissing.
+        """
+        ...
+
     def source_at(self, arena: int) -> SnapshotSource | None:
         """Returns the node of an arena, if it is alive and takes snapshots."""
 

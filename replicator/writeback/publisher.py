@@ -50,6 +50,7 @@ from replicator.writeback.switching.displacer import Displacer
 from replicator.writeback.switching.objects import ObjectChanges
 from replicator.writeback.switching.spare_copies import SpareCopies
 from replicator.writeback.switching.switch import Switch
+from replicator.writeback.transfer.copied_uploads import CopiedUploads
 from replicator.writeback.transfer.directory_times import copy_times
 from replicator.writeback.transfer.inheritance import Inheritance
 from replicator.writeback.transfer.multipart import AbandonedUploads, MultipartUpload
@@ -96,6 +97,7 @@ class Publisher:
         self.transfer = transfer
         self.uploads = RunningUploads(transfer, self.start_task)
         self.writer = ObjectWriter(transfer, schedule.differences, self.uploads)
+        self.copied = CopiedUploads(transfer)
         self.inheritance = Inheritance(transfer, self.writer)
         self.safe = SafeStore(transfer, schedule, names, self.reconsider)
         self.keeper = Keeper(schedule.book, names, site, self.safe)
@@ -309,6 +311,7 @@ class Publisher:
     async def _abort_unused(self) -> None:
         async with self._aborting:
             in_use = {upload.entry_id for upload in self.uploads} | self.writer.copies
+            in_use |= {entry_id for entry_id, _ in self.copied.in_use}
             await self._guarded(partial(self._abandoned.sweep, in_use))
 
     async def _delete_early(self) -> None:
@@ -450,8 +453,9 @@ class Publisher:
             TemporaryObjects(transfer, self.remains), self.uploads, self.sending, events=self,
         )  # fmt: skip
         spares = SpareCopies(
-            transfer, schedule, writer, safe, self.keeper, contents.to_copy, self.extra_steps, self
-        )
+            transfer, schedule, writer, safe, self.keeper, contents.to_copy, self.copied,
+            self.extra_steps, events=self,
+        )  # fmt: skip
         return contents, parts, spares, ObjectChanges(
             unit, is_alone, transfer, schedule, writer, self.inheritance, safe, contents, parts,
             spares, self.claimed, self.extra_steps, events=self,

@@ -298,20 +298,9 @@ class S3Store(S3Listing):
     def copy(
         self, source: str, key: str, meta: Meta, etag: str | None, expect: str | None = None
     ) -> str:
-        answer = self._client.call("head_object", source)
-        info = self._info(source, answer)
-        if etag is not None and info.etag != etag:
-            raise ObjectChanged(
-                f"copying {self.url(source)}: the object was replaced: its ETag is {info.etag}, not {etag}"
-            )
-        headers = self._headers(key)
-        kept = _KEPT_HEADERS + ([] if "ServerSideEncryption" in headers else _ENCRYPTION_HEADERS)
-        headers = {name: answer[name] for name in kept if answer.get(name)} | headers
-        headers["Metadata"] = {**foreign_metadata(info.meta), **meta}
+        info, headers, has_tags = self._describe_copy(source, key, meta, etag)
         if is_symlink(meta):
             self._symlinks.add(key)
-        # Only a whole copy keeps the tags, on which lifecycle rules can depend.
-        has_tags = _header(answer, "x-amz-tagging-count") not in ("", "0")
         try:
             if info.size > (MAX_COPY_BYTES if has_tags else self.limits.max_copy_bytes):
                 return self._copy_in_parts(info, key, headers, expect)
@@ -322,19 +311,54 @@ class S3Store(S3Listing):
             # SeaweedFS compares another ETag than it shows for objects that were uploaded in parts
             raise StoreRefused(f"{error}, although the source has not changed") from error
 
+    def start_copy(self, source: str, key: str, meta: Meta, etag: str) -> str:
+        info, headers, has_tags = self._describe_copy(source, key, meta, etag)
+        return "" if has_tags and info.size <= MAX_COPY_BYTES else self._start_upload(key, headers)
+
+    def copy_part(
+        self, key: str, upload_id: str, number: int, source: str, etag: str, span: range | None
+    ) -> str:
+        answer = self._client.call(
+            "upload_part_copy",
+            key,
+            UploadId=upload_id,
+            PartNumber=number,
+            **self._source(source, etag, span),
+        )
+        return self._etag(key, answer.get("CopyPartResult", {}))
+
+    def _describe_copy(
+        self, source: str, key: str, meta: Meta, etag: str | None
+    ) -> tuple[ObjectInfo, dict[str, Any], bool]:
+        """Returns the source, the parameters of the request that creates its copy, and whether it has tags."""
+        answer = self._client.call("head_object", source)
+        info = self._info(source, answer)
+        if etag is not None and info.etag != etag:
+            raise ObjectChanged(
+                f"copying {self.url(source)}: the object was replaced: its ETag is {info.etag}, not {etag}"
+            )
+        headers = self._headers(key)
+        kept = _KEPT_HEADERS + ([] if "ServerSideEncryption" in headers else _ENCRYPTION_HEADERS)
+        headers = {name: answer[name] for name in kept if answer.get(name)} | headers
+        headers["Metadata"] = {**foreign_metadata(info.meta), **meta}
+        # Only a whole copy keeps the tags, on which lifecycle rules can depend.
+        return info, headers, _header(answer, "x-amz-tagging-count") not in ("", "0")
+
     def _copy_whole(
         self, info: ObjectInfo, key: str, headers: dict[str, Any], expect: str | None
     ) -> str:
         if (key, expect) == (info.key, info.etag):
             expect = None  # the condition on the source says the same
+        source = self._source(info.key, info.etag)
         answer = self._conditions.send(
-            "copy_object", key, expect, **self._source(info), MetadataDirective="REPLACE", **headers
+            "copy_object", key, expect, **source, MetadataDirective="REPLACE", **headers
         )
         return self._etag(key, answer.get("CopyObjectResult", {}))
 
-    def _source(self, info: ObjectInfo) -> dict[str, Any]:
-        location = {"Bucket": self._client.bucket, "Key": self._client.prefix + info.key}
-        return {"CopySource": location, "CopySourceIfMatch": f'"{info.etag}"'}
+    def _source(self, key: str, etag: str, span: range | None = None) -> dict[str, Any]:
+        location = {"Bucket": self._client.bucket, "Key": self._client.prefix + key}
+        part = {"CopySourceRange": f"bytes={span[0]}-{span[-1]}"} if span else {}
+        return {"CopySource": location, "CopySourceIfMatch": f'"{etag}"', **part}
 
     def _copy_in_parts(
         self, info: ObjectInfo, key: str, headers: dict[str, Any], expect: str | None
@@ -344,19 +368,11 @@ class S3Store(S3Listing):
         upload_id = self._start_upload(key, headers)
 
         def copy_part(number: int) -> str:
-            first = (number - 1) * part_bytes
-            span: dict[str, Any] = {
-                "CopySourceRange": f"bytes={first}-{min(first + part_bytes, info.size) - 1}"
-            }
-            answer = self._client.call(
-                "upload_part_copy",
-                key,
-                UploadId=upload_id,
-                PartNumber=number,
-                **(span if info.size > part_bytes else {}),  # AWS refuses ranges of small objects
-                **self._source(info),
+            span = range((number - 1) * part_bytes, min(number * part_bytes, info.size))
+            is_whole = info.size <= part_bytes  # AWS refuses ranges of small objects
+            return self.copy_part(
+                key, upload_id, number, info.key, info.etag, None if is_whole else span
             )
-            return self._etag(key, answer.get("CopyPartResult", {}))
 
         try:
             parts = self._copier.run(copy_part, -(-info.size // part_bytes))

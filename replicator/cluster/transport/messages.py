@@ -251,12 +251,21 @@ class HoldRequest(Message, frozen=True, tag=21):
     release: list[tuple[_Ino, _Version]]
 
 
+class CopySource(msgspec.Struct, frozen=True):
+    """An object in the store."""
+
+    key: str
+    etag: str
+    size_bytes: _Size
+
+
 class FileOrder(msgspec.Struct, frozen=True):
     """Asks for all parts of a version in a multipart upload. Without an *upload_id*, it asks only for checksums.
 
     *whole*: the checksum of the file. *may_have_parts*: an earlier order may have uploaded some.
     *meta*: begin a multipart upload with these metadata and the checksums. *stores_table*: put the piece table into
-    the store, instead of reporting it.
+    the store, instead of reporting it. *source*: copy the parts from this object. Release 0.8.0 ignores that, and
+    uploads them if it has the version.
     """
 
     ino: _Ino
@@ -268,6 +277,7 @@ class FileOrder(msgspec.Struct, frozen=True):
     may_have_parts: bool = False
     meta: dict[str, str] = {}
     stores_table: bool = False
+    source: CopySource | None = None
 
     @property
     def id(self) -> int:

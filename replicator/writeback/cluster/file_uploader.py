@@ -1,4 +1,4 @@
-"""Uploads the parts of whole files for the elected node, on a node that has them.
+"""Uploads the parts of whole files for the elected node, on a node that has them. Any node copies parts.
 
 Invariants:
 - The elected node completes each multipart upload, so this node makes no file visible.
@@ -16,12 +16,20 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 import msgspec
 import trio
 
-from fs.storage.base import ObjectStore, StoreError, StoreRefused, UploadMissing
+from fs.storage.base import (
+    CopyingStore,
+    ObjectChanged,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+    StoreRefused,
+    UploadMissing,
+)
 from fs.storage.checksums import Digests
 from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.piece_tables import table_key
@@ -34,6 +42,7 @@ from replicator.cluster.transport.messages import (
     MAX_ORDERS,
     MAX_PARTS,
     MAX_TEXT,
+    CopySource,
     Description,
     FileOrder,
     Poll,
@@ -101,6 +110,7 @@ class FileUploader:
         self._start_task = start_task
         self._jobs: dict[int, _Job] = {}
         self._turn = trio.StrictFIFOLock()
+        self._copying = trio.CapacityLimiter(caller.limiter.total_tokens)  # it takes no bandwidth
 
     # polls
 
@@ -183,6 +193,9 @@ class FileUploader:
 
     async def _execute(self, order: FileOrder, report: OrderReport) -> None:
         """Executes an order, and keeps its *report* current. Raises Refused, UploadMissing, StoreRefused."""
+        if order.source is not None:
+            report.etags = await self._copy_parts(order, order.source, report)
+            return
         if order.upload_id:
             self._begun.hand_over(order.key, order.upload_id)
         hashing = partial(self._versions.checksums, order.ino, order.version)
@@ -266,6 +279,33 @@ class FileUploader:
         await self._wait_while_elected()
         async with self._caller.pace.part():
             return await self._versions.upload_part(order, number)
+
+    async def _copy_parts(
+        self, order: FileOrder, source: CopySource, report: OrderReport
+    ) -> tuple[str, ...]:
+        store, size = cast(CopyingStore, self._store), source.size_bytes
+        if size > MAX_PARTS * order.part_bytes:
+            raise Refused("the copy would have too many parts")
+        offsets = range(0, size, order.part_bytes)
+        etags = [""] * len(offsets)
+
+        async def request(at: int) -> None:
+            span = range(offsets[at], min(offsets[at] + order.part_bytes, size))
+            part = order.key, order.upload_id, at + 1, source.key, source.etag, span
+            await self._wait_while_elected()
+            try:
+                async with self._caller.pace.part():
+                    etags[at] = await run_in_thread(store.copy_part, *part, limiter=self._copying)
+            except (ObjectChanged, ObjectMissing) as error:
+                raise Refused(str(error)) from None
+            report.sent_bytes += len(span)
+
+        await for_each(
+            range(len(offsets)),
+            lambda at: self._retry(partial(request, at), report),
+            int(self._copying.total_tokens),
+        )
+        return tuple(etags)
 
     async def _retry(self, step: Callable[[], Awaitable[T]], report: OrderReport) -> T:
         """Repeats a step while it fails temporarily, and shows the reason in *report* meanwhile."""

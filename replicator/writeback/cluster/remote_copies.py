@@ -30,6 +30,7 @@ from replicator.cluster.names.versions import arena_of
 from replicator.cluster.transport.messages import (
     MAX_SMALL_FILES,
     SMALL_FILE_BYTES,
+    CopySource,
     Description,
     FileOrder,
 )
@@ -124,6 +125,27 @@ class RemoteCopies:
         )
         report = await self._upload(order, attr, on_progress, is_here=is_here)
         return None if report is None else (report.etags, report.piece_table)
+
+    def helpers(self) -> list[str]:
+        me, is_failing = self._metadata.me.name, self._peers.is_failing
+        return [node for node in self._membership.members if node != me and not is_failing(node)]
+
+    async def copy_parts(
+        self, node: str, entry: UploadEntry, source: StoredObject
+    ) -> Sequence[str]:
+        assert entry.upload_id is not None
+        order = FileOrder(
+            self._index.node_ids.ino(entry.ino), entry.version, entry.whole, entry.key,
+            entry.upload_id, entry.part_bytes, source=CopySource(source.key, source.etag, source.size),
+        )  # fmt: skip
+
+        def nodes() -> Iterator[str]:
+            return iter((node, "") if node in self._membership.members else ())
+
+        report = await Delegation(
+            self._orders, self._caller, order, source.size, nodes, lambda _: None, lambda _: None
+        ).run()
+        return report.etags if report is not None and report.outcome is Outcome.DONE else ()
 
     def _is_table_free(self, key: str) -> bool:
         """Returns whether no object, no other upload and no other owner of the store needs the piece table of a key."""

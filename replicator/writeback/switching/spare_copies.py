@@ -1,29 +1,52 @@
 """Copies objects to spare keys, which are deleted when nothing needs them any more.
 
-Invariant: an object that is the only copy of something still needed is copied before it is replaced or deleted.
+Invariants:
+- An object that is the only copy of something still needed is copied before it is replaced or deleted.
+- The parts of large copies, also of renamed files, are copied beside the uploads of a round
+  (replicator.writeback.transfer.copied_uploads). The switch only completes them, in its usual order.
 """
 
 from __future__ import annotations
 
+import contextlib
 import stat
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import trio
 
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import SPARE, ObjectChanged, ObjectMissing
+from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, UploadMissing
 from fs.storage.manifests import spare_key
-from fs.threads import in_slices
+from fs.storage.retry import KeyRefused
+from fs.threads import for_each, in_slices
+from fs.types import Attr
 from replicator.saves.keeper import Keeper
 from replicator.writeback.context import LOOK_S, CutOutdated, Events, TransferContext
 from replicator.writeback.manifests.store_side import SafeStore
 from replicator.writeback.planning.differences import Difference, Version
+from replicator.writeback.planning.plan import Plan
 from replicator.writeback.planning.scheduler import Schedule
+from replicator.writeback.transfer.copied_uploads import CopiedUploads
+from replicator.writeback.transfer.multipart import CompletedParts
 from replicator.writeback.transfer.object_writer import Check, ObjectWriter
 from replicator.writeback.transfer.stages import ObjectStep, run_stage
+
+FILES_PER_NODE = 8  # that are copied ahead at a time
+MIN_FILES = 32  # of two parts each, they keep this node's requests busy
+
+
+@dataclass
+class _CopyAhead:
+    """A copy of *source* whose parts are copied before the switch."""
+
+    key: str
+    attr: Attr
+    source: StoredObject
+    ready: CompletedParts | None = None
+    done: trio.Event = field(default_factory=trio.Event)
 
 
 @dataclass
@@ -36,8 +59,67 @@ class SpareCopies:
     safe: SafeStore
     keeper: Keeper
     to_copy: Counter[tuple[int, int]]
+    copied: CopiedUploads
     extra_steps: trio.Semaphore
     events: Events
+
+    def __post_init__(self) -> None:
+        self._ahead: dict[str, _CopyAhead] = {}
+        self._tasks: list[trio.CancelScope] = []
+        self._choosing = trio.Lock()
+
+    async def copy_ahead(self, plan: Plan) -> None:
+        """Begins the large copies that the switch to a plan should need. They last until `close`."""
+        objects, is_large = self.transfer.objects, self.copied.is_large
+        replacing, renamed = [], []
+        async for found in in_slices(plan.uploads):
+            if found.old and is_large(found.old.size):
+                replacing.append(found)
+            if found.new and is_large(found.size) and (source := objects.copy_of(found.new.attr)):
+                renamed.append(_CopyAhead(found.key, found.new.attr, source))
+        if replacing or renamed:
+            voided = {found.key for found in plan.first}  # a deletion voids the uploads to its key
+            renamed = [copy for copy in renamed if copy.key not in voided]
+            self._tasks.append(scope := trio.CancelScope())
+            self.events.start_task(partial(self._copy_ahead, replacing, renamed, scope))
+
+    def close(self) -> None:
+        for scope in self._tasks:
+            scope.cancel()
+        while self._ahead:
+            key, copy = self._ahead.popitem()
+            if copy.ready is not None:
+                self.copied.release(key, copy.ready)
+
+    async def _copy_ahead(
+        self, replacing: list[Difference], renamed: list[_CopyAhead], scope: trio.CancelScope
+    ) -> None:
+        remote, copies = self.transfer.remote, list[_CopyAhead]()
+
+        async def fill(copy: _CopyAhead) -> None:
+            copy.ready = await self.copied.fill(copy.key, copy.attr, copy.source, helpers)
+            copy.done.set()
+            if scope.cancel_called and copy.ready is not None:
+                self.copied.release(copy.key, copy.ready)
+
+        try:
+            with scope:
+                async with self._choosing:
+                    for copy in [*await self._spares_for(replacing), *renamed]:
+                        if self._ahead.setdefault(copy.key, copy) is copy:
+                            copies.append(copy)
+                helpers = remote.helpers() if remote else []
+                await for_each(copies, fill, max(MIN_FILES, FILES_PER_NODE * (len(helpers) + 1)))
+        finally:
+            for copy in copies:
+                copy.done.set()
+
+    async def _spares_for(self, uploads: list[Difference]) -> list[_CopyAhead]:
+        return [
+            _CopyAhead(spare_key(old.size, old.mtime_ns, old.key), Version.of_object(old).attr, old)
+            async for found in in_slices(await self._replacing_kept(uploads))
+            if (old := found.old) and self._needs_spare(found)
+        ]
 
     def is_needed(
         self, found: StoredObject, *, by_keeper: bool = True, by_readers: bool = True
@@ -75,7 +157,19 @@ class SpareCopies:
         self, uploads: list[Difference], require_unchanged: Callable[[str, StoredObject], None]
     ) -> None:
         """Makes the spare copies of a safe checkpoint beforehand, so that its names change without a gap."""
-        objects, kept = self.transfer.objects, {}
+        kept = await self._replacing_kept(uploads)
+
+        async def save(found: Difference) -> None:
+            if (old := found.old) and self._needs_spare(found):
+                await self.save(old, partial(require_unchanged, old.key, old))
+
+        steps = [ObjectStep(one.key, 0, False, (), partial(save, one)) for one in kept]
+        if len(uploads) > 1:
+            await run_stage(steps, self.extra_steps)
+
+    async def _replacing_kept(self, uploads: list[Difference]) -> list[Difference]:
+        """Returns one upload for each version of a safe checkpoint that they replace."""
+        kept = {}
         async for found in in_slices(uploads):
             old = found.old if found.has_new_contents else None
             if old and self.schedule.book.is_kept(self.transfer.version_of(old)):
@@ -83,15 +177,12 @@ class SpareCopies:
         with trio.move_on_after(LOOK_S):  # the keeper may be about to make them unnecessary
             async for found in in_slices(kept.values()):
                 await self.keeper.until_reviewed(found.key)
+        return list(kept.values())
 
-        async def save(found: Difference) -> None:
-            old, by_keeper = found.old, not self.safe.replaces_safe(found)
-            if old and by_keeper and objects.get(found.key) == old and self.is_needed(old):
-                await self.save(old, partial(require_unchanged, old.key, old))
-
-        steps = [ObjectStep(one.key, 0, False, (), partial(save, one)) for one in kept.values()]
-        if len(uploads) > 1:
-            await run_stage(steps, self.extra_steps)
+    def _needs_spare(self, found: Difference) -> bool:
+        if found.old is None or self.safe.replaces_safe(found):
+            return False
+        return self.transfer.objects.get(found.key) == found.old and self.is_needed(found.old)
 
     async def save(self, found: StoredObject, check: Check) -> None:
         key = spare_key(found.size, found.mtime_ns, found.key)
@@ -105,9 +196,38 @@ class SpareCopies:
     async def copy(self, key: str, new: Version, source: StoredObject, check: Check) -> None:
         """Copies an object inside the store. Its source may be needless then."""
         try:
-            await self.writer.copy(key, new, source, check)
+            if not await self._complete_ahead(key, new, check):
+                await self.writer.copy(key, new, source, check)
         except (ObjectMissing, ObjectChanged):
             with self.transfer.index.transaction():  # the next round asks the store about it
                 self.transfer.objects.mark_unsure(source.key, None)
             raise
         self.events.review(source.key)
+
+    async def _complete_ahead(self, key: str, new: Version, check: Check) -> bool:
+        """Completes a copy whose parts were copied ahead. Returns False if there is none, or the store refuses it."""
+        if not self._tasks:
+            return False
+        async with self._choosing:
+            copy = self._ahead.get(key)
+        if copy is None or copy.attr != new.attr:
+            return False
+        await copy.done.wait()
+        if (ready := copy.ready) is None or not self.copied.is_valid(key, ready):
+            return False
+
+        def check_upload() -> None:
+            check()
+            if not self.copied.is_valid(key, ready):
+                raise CutOutdated("another change of its key has voided the copy")
+
+        try:
+            with contextlib.suppress(KeyRefused):
+                await self.writer.complete(key, new, ready, check_upload)
+                return True
+        except UploadMissing as error:
+            raise CutOutdated from error
+        finally:
+            self.copied.release(key, ready)
+            copy.ready = None
+        return False

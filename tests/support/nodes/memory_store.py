@@ -246,6 +246,18 @@ class MemoryStore:
         etag = found.etag if self.is_like_ceph else self._etag_of(b"")
         return self._set("copy", key, found.data, {**foreign_metadata(found.meta), **meta}, etag)
 
+    def start_copy(self, source: str, key: str, meta: Meta, etag: str) -> str:
+        return self.start(key, {**foreign_metadata(self._get(source, etag).meta), **meta}, 0)
+
+    @_with_faults
+    def copy_part(
+        self, key: str, upload_id: str, number: int, source: str, etag: str, span: range
+    ) -> str:
+        data = self._get(source, etag).data[span.start : span.stop]
+        part = _Object(data, {}, self._etag_of(data), self._now_ns())
+        self._upload(key, upload_id).parts[number] = part
+        return part.etag
+
     # listings
 
     @_with_faults

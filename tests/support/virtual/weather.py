@@ -30,5 +30,5 @@ class AmazonWeather:
 
     def after(self, operation: str) -> None:
         """Raises the error that follows the head of a long answer. The store may have executed the request."""
-        if operation in ("complete", "copy") and self._rng.random() < ERROR_IN_200:
+        if operation in ("complete", "copy", "copy_part") and self._rng.random() < ERROR_IN_200:
             raise StoreError(f"{operation}: InternalError (HTTP 200)")
