@@ -64,6 +64,7 @@ async def run_round(
             missing = await stager.pin(cut, plan) or await planner.hold_followers(plan)
             if not missing:
                 series = await recorder.note_plan(cut, plan)  # for `status` and the keeper
+                await switch.spares.copy_ahead(plan)  # the old last.pt, or a renamed step_2/
                 missing = await stager.send(plan)
             if not missing:
                 break
@@ -90,4 +91,5 @@ async def run_round(
     finally:
         cutter.close()
         stager.close()
+        switch.spares.close()
         recorder.close()
