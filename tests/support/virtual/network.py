@@ -27,6 +27,7 @@ from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.memory_store import MemoryStore
 from tests.support.virtual.clock import VirtualClock
 from tests.support.virtual.processes import Worker, block_on, current
+from tests.support.virtual.timing import AmazonTiming
 from tests.support.virtual.weather import COPY_BYTES_PER_S, AmazonWeather
 
 ETCD, PEERS, STORE = LINKS = "etcd", "peers", "store"
@@ -56,6 +57,7 @@ class Network:
         self.late_watches_s: dict[bytes, float] = {}  # by their first key
         self.store_hangs_until_s = 0.0  # as a hard mount does: its requests never time out
         self.weather: AmazonWeather | None = None
+        self.timing: AmazonTiming | None = None
         self.copy_bytes_per_s = COPY_BYTES_PER_S  # in that weather
         self._rng = rng
         self._in_use = {PEERS: trio.Lock(), STORE: trio.Lock()}
@@ -423,10 +425,12 @@ class RemoteStore:
     """An object store behind the link of the current worker. *on_request* is called after each request."""
 
     def __init__(self, store: ObjectStore, on_request: Callable[[], None]) -> None:
-        self.limits, self.describe, self.url = store.limits, store.describe, store.url
+        self.describe, self.url = store.describe, store.url
         self._store = store
         self._on_request = on_request
         self._worker = current.get()
+
+    limits = property(lambda store: store._store.limits)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method, worker = getattr(self._store, name), self._worker
@@ -439,6 +443,11 @@ class RemoteStore:
                 raise StoreError(f"{self.describe()}: timed out")
 
         def request(*args: Any, **options: Any) -> Any:
+            if network.timing is not None and not _is_cut(worker, STORE):
+                try:
+                    return network.timing.execute(worker.host.name, name, method, *args, **options)
+                finally:
+                    self._on_request()
             body = {"put": 1, "append": 1, "put_part": 3, "read_into": 2}.get(name)
             block_on(travel, 0 if body is None else len(args[body]))
             try:
