@@ -1,7 +1,9 @@
 """Slows the upload of parts down while the object store asks for that.
 
 Invariants:
-- Each SlowDown lowers the rate by a sixth, down to 1/32. Without further ones, the rate doubles every 10 s.
+- A SlowDown lowers the rate by a sixth, down to 1/32. Without further ones, the rate doubles every 10 s.
+- A burst counts once: the requests that a node has sent together are turned away together.
+- Slowed parts begin at even intervals, so the last parts of a save do not wait while the store is idle.
 - Nodes exchange their `halvings`, and the larger number wins. So one node's SlowDown slows all of them, but rare ones
   on many nodes do not add up.
 """
@@ -18,6 +20,7 @@ import trio
 from fs.storage.base import MAX_HALVINGS
 
 STEP_HALVINGS = 0.25
+BURST_S = 0.3
 DOUBLING_S = 10.0
 MAX_PAUSE_S = 10.0
 # The text of fs.storage.s3.error_codes.explain. Errors of other nodes arrive as text only.
@@ -33,10 +36,12 @@ def is_slow_down(reason: str) -> bool:
 
 
 class Pace:
-    """The rate at which one node uploads parts."""
+    """The rate at which one node uploads parts, *at_once* at a time."""
 
-    def __init__(self) -> None:
-        self._recovered_s = -math.inf
+    def __init__(self, at_once: float) -> None:
+        self._at_once = at_once
+        self._starting = trio.StrictFIFOLock()
+        self._recovered_s = self._lowered_s = self._started_s = -math.inf
         self._part_s = 0.0  # how long the last part took
 
     @property
@@ -52,14 +57,18 @@ class Pace:
 
     def note_error(self, reason: str) -> None:
         """Lowers the rate if an error asks for that."""
-        if is_slow_down(reason):
+        if is_slow_down(reason) and trio.current_time() >= self._lowered_s + BURST_S:
+            self._lowered_s = trio.current_time()
             self.slow_to(self.halvings + STEP_HALVINGS)
 
     @contextlib.asynccontextmanager
     async def part(self) -> AsyncIterator[None]:
-        """Surrounds the upload of a part. At half the rate, it first pauses for as long as a part takes."""
-        if halvings := self.halvings:
-            await trio.sleep(min(MAX_PAUSE_S, self._part_s * (2**halvings - 1)))
+        """Surrounds the upload of a part. At half the rate, half as many begin as the node could send."""
+        if self.halvings:
+            async with self._starting:
+                period_s = min(self._part_s + MAX_PAUSE_S, self._part_s * 2**self.halvings)
+                await trio.sleep_until(self._started_s + period_s / self._at_once)
+                self._started_s = trio.current_time()
         began_s = trio.current_time()
         yield
         self._part_s = trio.current_time() - began_s

@@ -139,7 +139,7 @@ class StoreCaller:
         # keys for which `attempt` takes a lack of space for a refusal, and after how long
         self.giving_way_s: dict[str, float] = {}
         self.retries = 0
-        self.pace = Pace()
+        self.pace = Pace(limiter.total_tokens)
         self._refusals: dict[str, _Refusal] = {}
         self._logged_s: dict[str, float] = {}
         self._wake_failed = trio.Event()
