@@ -36,7 +36,17 @@ from replicator.writeback.publisher import Publisher
 log = logging.getLogger("ckptfs.tier")
 
 DIRECTORY_PART_BYTES = 256 << 20  # each part costs an fsync
+GROWN_PART_BYTES = 128 << 20  # a connection to Amazon S3 needs under two seconds
 OUTAGE_S = 1.0  # if all requests fail for this long, the store counts as unreachable
+
+
+def transfer_sizes(part_bytes: int, *, is_directory: bool) -> TransferSizes:
+    """Returns the sizes for the setting `part_size`. Only its default gives way to larger parts."""
+    if part_bytes != TransferSizes.part_bytes:
+        return TransferSizes(part_bytes=part_bytes)
+    if is_directory:
+        return TransferSizes(file_part_bytes=DIRECTORY_PART_BYTES)
+    return TransferSizes(grown_part_bytes=GROWN_PART_BYTES)
 
 
 class Uploads:
@@ -64,11 +74,7 @@ class Uploads:
         )
         self.differences = self.schedule.differences
         self.differences.is_one_unit = resources.is_job
-        sizes = TransferSizes()
-        if settings.part_bytes() != sizes.part_bytes:
-            sizes = TransferSizes(part_bytes=settings.part_bytes(), grown_part_bytes=0)
-        elif as_directory(store) is not None:
-            sizes = TransferSizes(file_part_bytes=DIRECTORY_PART_BYTES)
+        sizes = transfer_sizes(settings.part_bytes(), is_directory=as_directory(store) is not None)
         cores = SpareCores()
         if in_cluster:
             wait_for_save = cycles.wait_for_save.stand_in()  # the replicas share its pause

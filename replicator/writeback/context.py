@@ -196,7 +196,7 @@ class TransferSizes:
     single_put_bytes: int = 8 << 20
     uploads: int = 4
     file_part_bytes: int = 0
-    grown_part_bytes: int = 128 << 20
+    grown_part_bytes: int = 0
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
     python -m tests.cluster.simulation.large_saves 16 128
 
-The workers are the real ones. Files and parts are SCALE times smaller than they count, so the numbers of parts are true.
+The workers are the real ones. Files and parts are SCALE times smaller than they count, so their numbers are true.
 Hashing and replicas take no time, and such small files have no piece tables.
 """
 
@@ -20,6 +20,8 @@ import trio
 
 from fs.storage.s3.options import COPY_PART_BYTES
 from fs.threads import for_each
+from mount.config.settings import Settings
+from mount.node.uploads import transfer_sizes
 from replicator.writeback.cluster import file_orders
 from replicator.writeback.context import TransferSizes
 from replicator.writeback.transfer import running_uploads
@@ -30,7 +32,7 @@ from tests.support.virtual.writer import Process
 SCALE = 1 << 16
 RANKS, NODE_BYTES, TRANSFERS = 8, 53 * 10**9, 128  # of each node
 LAYOUTS = "numbered", "fixed", "rotated"
-_REAL = TransferSizes()
+_REAL = transfer_sizes(Settings().part_bytes(), is_directory=False)
 SIZES = TransferSizes(
     part_bytes=_REAL.part_bytes // SCALE,
     single_put_bytes=_REAL.single_put_bytes // SCALE,
@@ -79,7 +81,7 @@ async def save(ranks: list[Process], layout: str, step: int, size_bytes: int) ->
 async def until_stored(cluster: Cluster, files: dict[str, bytes]) -> None:
     objects = cluster.store._objects
     for key, data in files.items():
-        while key not in objects or objects[key].data != data:  # noqa: ASYNC110
+        while key not in objects or objects[key].data != data:
             await cluster.sleep(0.02)
 
 
