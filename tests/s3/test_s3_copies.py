@@ -37,8 +37,22 @@ def test_object_with_tags_is_copied_whole(make_store, proxy, bucket):
     """Amazon S3 copies the tags then. Ceph 16 drops them with the old metadata."""
     client, name = bucket.client, bucket.name
     client.put_object(Bucket=name, Key=f"{PREFIX}/f", Body=bytes(6 * MIB), Tagging="keep=yes")
-    make_store(max_copy_bytes=5 * MIB).copy("f", "copy", {}, None)
+    store = make_store(max_copy_bytes=5 * MIB)
+    assert not store.start_copy("f", "copy", {}, store.head("f").etag)
+    store.copy("f", "copy", {}, None)
     assert (proxy.count("copy_object"), proxy.count("upload_part_copy")) == (1, 0)
+
+
+def test_another_client_copies_the_parts_of_a_copy(make_store, bucket):
+    store, other, data = make_store(), make_store(), os.urandom(6 * MIB)
+    etag = store.put("f", data, {"author": "lab"})
+    upload_id = store.start_copy("f", "copy", {"ckptfs-kind": "file"}, etag)
+    spans = enumerate((range(5 * MIB), range(5 * MIB, 6 * MIB)), 1)
+    parts = [(n, other.copy_part("copy", upload_id, n, "f", etag, span)) for n, span in spans]
+    assert "copy" not in bucket.objects()
+    store.complete("copy", upload_id, parts)
+    assert bucket.objects()["copy"] == data
+    assert store.head("copy").meta == {"author": "lab", "ckptfs-kind": "file"}
 
 
 def test_refusal_ends_a_copy_and_frees_its_requests():

@@ -30,6 +30,7 @@ def starts_of_parts(
     piece_bytes: int = 0,
     *,
     has_spare_cores: bool = True,
+    part_bytes: int = 0,
 ) -> list[float]:
     """Returns when parts of 0.1 s begin, while *pieces* of *piece_s* are sent to another node."""
     priority, starts_s = PeerPriority(lambda: has_spare_cores), []
@@ -46,7 +47,7 @@ def starts_of_parts(
                 nursery.start_soon(serve)
                 await trio.testing.wait_all_tasks_blocked()
                 while True:
-                    await priority.wait_for_turn()
+                    await priority.wait_for_turn(part_bytes)
                     starts_s.append(trio.current_time())
                     await trio.sleep(0.1)
 
@@ -66,6 +67,11 @@ def test_uploads_get_half_of_the_time_beside_endless_copies() -> None:
 def test_fast_copies_leave_a_share_to_uploads() -> None:
     starts_s = starts_of_parts(0.1, 100, 3, BYTES_PER_PART // 8)
     assert starts_s == pytest.approx([0.8, 1.6, 2.4], abs=2 * POLL_S)
+
+
+def test_larger_parts_take_no_larger_share() -> None:
+    starts_s = starts_of_parts(0.1, 100, 3, BYTES_PER_PART // 8, part_bytes=2 * BYTES_PER_PART)
+    assert starts_s == pytest.approx([0.8, 2.4], abs=2 * POLL_S)
 
 
 def test_copies_that_need_all_cores_leave_no_share() -> None:
