@@ -457,6 +457,9 @@ class RemoteStore:
                 if name == "copy" and (source := self._store._objects.get(args[0])):
                     block_on(network.clock.sleep, len(source.data) / network.copy_bytes_per_s)
                     block_on(travel, 0)
+                elif name == "copy_part":
+                    block_on(network.clock.sleep, len(args[-1]) / network.copy_bytes_per_s)
+                    block_on(travel, 0)
                 result = method(*args, **options)
                 network.weather.after(name)
                 return result
