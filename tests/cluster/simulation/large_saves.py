@@ -25,7 +25,7 @@ from mount.node.uploads import transfer_sizes
 from replicator.writeback.cluster import file_orders
 from replicator.writeback.context import TransferSizes
 from replicator.writeback.transfer import running_uploads
-from tests.support.virtual.cluster import Cluster, run
+from tests.support.virtual.cluster import PATIENCE_S, Cluster, run
 from tests.support.virtual.timing import WRITES_PER_S, AmazonTiming
 from tests.support.virtual.writer import Process
 
@@ -80,9 +80,10 @@ async def save(ranks: list[Process], layout: str, step: int, size_bytes: int) ->
 
 async def until_stored(cluster: Cluster, files: dict[str, bytes]) -> None:
     objects = cluster.store._objects
-    for key, data in files.items():
-        while key not in objects or objects[key].data != data:
-            await cluster.sleep(0.02)
+    with trio.fail_after(PATIENCE_S):
+        for key, data in files.items():
+            while key not in objects or objects[key].data != data:
+                await cluster.sleep(0.02)
 
 
 def measure(nodes: int, layout: str, link_bytes_per_s: float, seed: int) -> Measured:
