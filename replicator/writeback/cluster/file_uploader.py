@@ -32,6 +32,7 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import Digests
 from fs.storage.object_metadata import digests_as_metadata
+from fs.storage.pace import is_slow_down
 from fs.storage.piece_tables import table_key
 from fs.storage.retry import Backoff, StoreCaller
 from fs.threads import for_each, run_in_thread
@@ -309,7 +310,7 @@ class FileUploader:
 
     async def _retry(self, step: Callable[[], Awaitable[T]], report: OrderReport) -> T:
         """Repeats a step while it fails temporarily, and shows the reason in *report* meanwhile."""
-        backoff = Backoff()
+        backoff, sent_bytes = Backoff(), report.sent_bytes
         while True:
             try:
                 result = await step()
@@ -322,6 +323,9 @@ class FileUploader:
                     raise StoreRefused(str(error)) from None
                 report.problem, report.retries = str(error)[:MAX_TEXT], report.retries + 1
                 self._caller.pace.note_error(str(error))
+                if is_slow_down(str(error)) and report.sent_bytes > sent_bytes:
+                    # the store takes other parts at this pace, so a long wait would only delay the file
+                    backoff, sent_bytes = Backoff(), report.sent_bytes
             else:
                 report.problem = "" if backoff.attempts else report.problem
                 return result

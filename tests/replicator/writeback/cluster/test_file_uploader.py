@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 
+import pytest
 import trio
 import trio.testing
 
+from fs.storage.base import StoreError
 from fs.storage.retry import StoreCaller
 from fs.threads import for_each
 from replicator.cluster.transport.messages import FileOrder
@@ -50,3 +53,24 @@ def test_files_end_one_after_the_other():
     first, second, third = ends_of_files(3, {})
     assert first + 3 < second < third - 3
     assert third < 3 * PARTS / TRANSFERS + 1
+
+
+@pytest.mark.parametrize("do_others_pass", [True, False])
+def test_slow_down_backs_off_only_while_no_part_passes(do_others_pass, monkeypatch):
+    monkeypatch.setattr(random.Random, "uniform", lambda rng, low, high: high)
+    caller, asked_s = StoreCaller(trio.CapacityLimiter(2)), []
+
+    async def upload_part(order: FileOrder, number: int) -> str:
+        if number == 1:
+            asked_s.append(trio.current_time())
+            if len(asked_s) < 8:
+                raise StoreError("UploadPart: SlowDown (HTTP 503)")
+        await trio.sleep(0.1 if do_others_pass else 1000)
+        return "etag"
+
+    versions = SimpleNamespace(upload_part=upload_part)
+    uploader = FileUploader(versions, None, caller, None, lambda: False, None)
+    order = FileOrder(1, 1, key="k", upload_id="u", part_bytes=1)
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(uploader.send_parts, order, 500, OrderReport(), clock=clock)
+    assert (asked_s[-1] < 10) == do_others_pass
