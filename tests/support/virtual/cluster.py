@@ -200,6 +200,7 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
         "trio.run": processes.block_on,
         "trio.to_thread.run_sync": processes.run_sync,
         "trio.from_thread.run": processes.block_on,
+        "trio.from_thread.check_cancelled": lambda: None,
         "trio.from_thread.run_sync": lambda function, *args: function(*args),
         "replicator.writeback.others.object_check.ThreadPoolExecutor": lambda *args: (
             contextlib.nullcontext(SimpleNamespace(map=map))
