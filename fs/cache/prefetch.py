@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import NamedTuple
 
 import trio
@@ -22,9 +22,11 @@ from fs.cache.downloads.block_download import SLOW_S
 from fs.cache.downloads.partial_file import RANGE_BYTES, PartialFile
 from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles
+from fs.cache.replica_reader import BlockFinder
 from fs.errors import CkptfsError
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.catalog import Catalog
+from fs.threads import for_each
 from fs.types import ROOT_INO, Attr
 
 log = logging.getLogger("ckptfs.fetch")
@@ -33,6 +35,8 @@ log = logging.getLogger("ckptfs.fetch")
 QUEUED_FACTOR, JITTER_S = 1.2, 0.15
 # Each request takes bandwidth from other readers. So a slow source gets one more only after this many prompt answers.
 SLOW_STEP_BLOCKS = 8
+FILES_AT_ONCE = 16  # each may cost a request for its checksums
+BUCKET_BLOCK_S = 0.2  # Amazon S3 needs about that for a block, however few requests are running
 
 
 class FileRange(NamedTuple):
@@ -55,16 +59,24 @@ def part_of(files: Sequence[FileRange], position: int, nodes: int) -> list[FileR
 
 
 class RequestWindow:
-    """The number of blocks to request at once, up to *most*. As in LEDBAT, it grows until delays do. Pure."""
+    """The number of blocks to request at once, up to *most*. As in LEDBAT, it grows until delays do. Pure.
 
-    def __init__(self, most: int) -> None:
+    *usual_s*: the time of a block without any queue, if that is known. A faster block then comes from another node, or
+    is short, and says nothing about the store's other answers.
+    """
+
+    def __init__(self, most: int, usual_s: float = 0.0) -> None:
         self.size = 1
         self._most = most
+        self._usual_s = usual_s
         self._fastest_s = math.inf
         self._prompt_blocks = 0  # since the last change
 
-    def note_block(self, took_s: float) -> None:
-        self._fastest_s = min(self._fastest_s, took_s)
+    def note_block(self, took_s: float, size_bytes: int = RANGE_BYTES) -> None:
+        if size_bytes == RANGE_BYTES:
+            self._fastest_s = min(self._fastest_s, max(took_s, self._usual_s))
+        elif took_s > self._usual_s:
+            return  # its time cannot be compared with that of the others
         self._prompt_blocks += 1
         if took_s > self._fastest_s * QUEUED_FACTOR + JITTER_S:
             self.size, self._prompt_blocks = max(1, self.size - 1), 0
@@ -83,6 +95,7 @@ class Prefetcher:
         self._cache = cache
         self._reserve_share = reserve_share
         self._fetching: dict[int, int] = {}  # sizes of whole files, by inode
+        self._guesses: dict[int, PartialFile] = {}  # by inode
         self.guessed_bytes = 0
 
     async def look_up(self, key: str) -> Attr | None:
@@ -110,29 +123,30 @@ class Prefetcher:
     async def fetch_guess(
         self,
         ranges: Sequence[FileRange],
-        at_once: int,
+        window: RequestWindow,
         wait_for_turn: Callable[[], Awaitable[None]],
     ) -> bool:
         """Fetches blocks that the job may need, each after *wait_for_turn*. Returns False if they do not all fit."""
-        window, slots = RequestWindow(at_once), trio.CapacityLimiter(1)
+        slots = trio.CapacityLimiter(window.size)
 
         async def fetch(key: str, file: PartialFile, block: int) -> None:
             began_s, length = trio.current_time(), file.extent(block)[1]
             try:
                 if await self._cache.fetcher.fetch_speculative(file, block):
                     self.guessed_bytes += length
-                    if length == RANGE_BYTES:
-                        window.note_block(trio.current_time() - began_s)
-                        slots.total_tokens = window.size
+                    window.note_block(trio.current_time() - began_s, length)
+                    slots.total_tokens = window.size
             except (OSError, CkptfsError) as error:
                 log.info("cannot prefetch %s: %s", key, error)
             finally:
                 slots.release_on_behalf_of((key, block))
 
         async with trio.open_nursery() as nursery:
-            for key, attr, offsets in ranges:
-                await wait_for_turn()
-                if (file := await self._begin(key, attr)) is None:
+            for at, (key, attr, offsets) in enumerate(ranges):
+                if at % FILES_AT_ONCE == 0:
+                    await wait_for_turn()
+                    await for_each(ranges[at : at + FILES_AT_ONCE], self._begin, FILES_AT_ONCE)
+                if (file := self._guesses.get(attr.ino)) is None:
                     continue
                 first, end = (-(-at // file.block_bytes) for at in (offsets.start, offsets.stop))
                 for block in range(first, end):
@@ -146,12 +160,35 @@ class Prefetcher:
                     nursery.start_soon(fetch, key, file, block)
         return True
 
-    async def _begin(self, key: str, attr: Attr) -> PartialFile | None:
+    async def drop_guess_besides(self, wanted: Collection[int]) -> bool:
+        """Drops the last file that it has guessed, unless that is *wanted* or in use. Returns whether there was one."""
+        for file in reversed(self._guesses.values()):
+            is_idle = file.is_speculative and not (file.is_closed or file.downloads)
+            if is_idle and file.ino not in wanted:
+                self._cache.fetcher.drop(file.ino)
+                await self._arena.reclaimer.wait()
+                return True
+        return False
+
+    async def announce(self, finder: BlockFinder) -> None:
+        """Asks *finder* about the guessed blocks that have arrived. It then sends other readers to this node."""
+        for file in list(self._guesses.values()):
+            block = 0
+            while not file.is_closed and (block := file.valid.find(1, block)) >= 0:
+                count = len(file.valid[block:].partition(b"\0")[0])
+                offset = file.extent(block)[0]
+                block += len(
+                    await finder.name_nodes(file.ino, file.version, file.size, offset, count)
+                )
+
+    async def _begin(self, wanted: FileRange) -> None:
+        """Adds a file to the guesses, unless it is cached, replaced or unreadable."""
+        self._guesses.pop(wanted.attr.ino, None)
         try:
-            return await self._cache.fetcher.begin_speculative(attr)
+            if (file := await self._cache.fetcher.begin_speculative(wanted.attr)) is not None:
+                self._guesses[file.ino] = file
         except (OSError, CkptfsError) as error:
-            log.info("cannot prefetch %s: %s", key, error)
-            return None
+            log.info("cannot prefetch %s: %s", wanted.key, error)
 
     def _has_room_for_guess(self, need_bytes: int) -> bool:
         # the first save has files of unknown sizes, and the job itself has yet to allocate its memory

@@ -23,6 +23,7 @@ from fs.posix.vfs import Vfs
 from fs.posix.xattrs import VirtualXattrs
 from fs.storage.base import as_directory
 from fs.threads import run_in_thread
+from fs.types import ROOT_INO
 from mount.node.cache import Cache
 from mount.node.coordinator import Coordinator
 from mount.node.copies import Copies
@@ -30,11 +31,13 @@ from mount.node.core import Core
 from mount.node.cycles import Cycles
 from mount.node.history import Historian
 from mount.node.keeping import Keeping
+from mount.node.mount_prefetch import prefetch_for_mount
 from mount.node.others.bucket_looks import BucketLooks
 from mount.node.others.local_arrivals import LocalArrivals
 from mount.node.others.store_looks import StoreLooks
 from mount.node.others.store_opens import StoreOpens
 from mount.node.resources import Resources
+from mount.node.start_prefetch import StartPrefetch
 from mount.node.store import read_owner
 from mount.node.uploads import Uploads
 from mount.protocol.errors import Unsupported
@@ -227,6 +230,7 @@ class Node:
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Starts background tasks. Raises CkptfsError if the mount cannot serve."""
+        is_new = self._has_new_arena()
         if self.historian is not None:
             nursery.start_soon(self.historian.run)
         if self.uploads is not None:
@@ -250,6 +254,22 @@ class Node:
             nursery.start_soon(self.store_looks.run)
         if self._store_opens is not None:
             nursery.start_soon(self._store_opens.run)
+        cache, uploads = self.cache, self.uploads
+        # `ckptfs run` asks for its prefetch, because it knows the job
+        if (
+            is_new
+            and cache
+            and uploads
+            and uploads.claim.was_reachable
+            and not self.core.resources.is_job
+        ):
+            prefetch = StartPrefetch(self.core, cache, uploads, self.cluster, self.vfs.catalog)
+            nursery.start_soon(prefetch_for_mount, prefetch, self.cluster)
+
+    def _has_new_arena(self) -> bool:
+        if self.cluster is not None:
+            return self.cluster.access.has_new_arena
+        return self.core.resources.fresh and self.core.index.is_empty(ROOT_INO)
 
     async def leave(self) -> None:
         """Leaves the cluster and releases the object store."""

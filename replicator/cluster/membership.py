@@ -73,7 +73,7 @@ def needs_update(
     """Returns whether a node should publish *record*, having published another one *age_s* ago."""
     if published is None:
         return True
-    names = ("used_bytes", "disk_used_bytes", "lag_bytes", "unreachable")
+    names = ("used_bytes", "disk_used_bytes", "lag_bytes", "unreachable", "is_cold")
     statistics = {name: getattr(record, name) for name in names}
     if msgspec.structs.replace(published, **statistics) != record:
         return True
@@ -316,6 +316,11 @@ class Membership:
     def is_elected(self) -> bool:
         """Whether this node does the work that one node does for all: its name sorts first."""
         return self.has_valid_lease and self._node == min(self.members, default="")
+
+    @property
+    def is_cold(self) -> bool:
+        """Whether no live node has a checkpoint that a job has saved or loaded."""
+        return all(record.is_cold for record in self.members.values())
 
     @property
     def arenas(self) -> dict[int, str]:

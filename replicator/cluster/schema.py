@@ -175,6 +175,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     disk_used_bytes: int = 0
     last_tag: int = 0  # of the messages that it knows; nodes of 0.7.0 send it no later one
     recalls_rights: bool = False  # to logs; nodes of 0.7.0 do not
+    is_cold: bool = False  # its arena is new, and no job has saved or loaded a checkpoint yet
 
 
 def encode(value: object) -> bytes:

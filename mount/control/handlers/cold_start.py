@@ -1,191 +1,21 @@
-"""Prefetches this node's share of the newest checkpoint, while a job that has started cold initialises.
-
-Invariants:
-- No call of the job waits for it. It pauses while the job downloads on any node, and cancels its running requests
-  if those downloads are no part of the checkpoint. It ends when the job saves, or loads another step.
-- Each node fetches the files of its ranks, and a part of those that all may read. Then it gets the other parts from
-  their nodes (replicator.replicas.shared_reads). So a wrong share costs only a copy between nodes.
-"""
+"""Handler of the prefetch that `ckptfs run` asks for after a cold start (mount.node.start_prefetch)."""
 
 from __future__ import annotations
 
-import contextlib
-import logging
-import math
-import stat
-
 import trio
 
-from fs.cache.downloads.partial_file import IDLE_FILES_KEPT
-from fs.cache.hedged_request import CHECK_S
-from fs.cache.prefetch import FileRange, Prefetcher, part_of
-from fs.checkpoints.kinds import LOG, kind_of
-from fs.errors import CkptfsError, FsError
-from fs.policy.resume_search import LARGE_BYTES, ResumeSearch, StoredSave
-from fs.threads import for_each, run_in_thread
-from fs.types import Attr
 from mount.node.commands.job import Job
 from mount.node.node import Node
+from mount.node.start_prefetch import Place, StartPrefetch
 from mount.protocol.answers import Answer
 from mount.protocol.requests import ColdStartRequest
-from replicator.cluster.etcd import EtcdError
-from replicator.save_pause import is_named_like_save
-from replicator.saves.cluster.prefetch_news import JobUse, PrefetchNews
-
-log = logging.getLogger("ckptfs.fetch")
-
-PAUSE_S = 1.0  # after a download of the job, which may be between two files
-START_S = 3600.0  # by then a job has loaded its checkpoint, or needs none
 
 
 async def do_cold_start(node: Node, request: ColdStartRequest, job: Job) -> Answer:
-    await StartPrefetch(node, request).run()
+    cache, uploads = node.require_cache(), node.require_uploads()
+    prefetch = StartPrefetch(node.core, cache, uploads, node.cluster, node.vfs.catalog)
+    place = Place(request.position, request.nodes)
+    with prefetch.scope:
+        if (save := await prefetch.find(request.names, place)) is not None:
+            await prefetch.fetch(save, place, is_outdated=trio.Event())
     return Answer()
-
-
-class StartPrefetch:
-    """The prefetch of one node. Raises Unsupported."""
-
-    def __init__(self, node: Node, request: ColdStartRequest) -> None:
-        core, cache = node.core, node.require_cache().manager
-        self._core = core
-        self._cluster = node.cluster
-        self._store = node.require_uploads().transfer.store
-        self._request = request
-        self._fetcher = cache.fetcher
-        self._prefetcher = Prefetcher(
-            node.vfs.catalog, core.open_files, cache, core.settings.reserve_share()
-        )
-        self._paused_until_s = -math.inf
-        self._scope = trio.move_on_after(START_S)
-        self._requests_scope = trio.CancelScope()
-
-    async def run(self) -> None:
-        """Returns when the share is fetched, or is no longer needed."""
-        with self._scope:
-            try:
-                save = await self._find()
-            except (OSError, CkptfsError) as error:
-                log.info("cannot look for a checkpoint to prefetch: %s", error)
-                return
-            if save is not None:
-                await self._fetch_beside_job(save)
-
-    async def _find(self) -> StoredSave | None:
-        request = self._request
-        search = ResumeSearch(
-            self._store,
-            self._core.resources.policy,
-            request.names,
-            request.position,
-            request.nodes,
-            is_shown=lambda key: trio.from_thread.run(self._look_up, key) is not None,
-            before_call=trio.from_thread.check_cancelled,
-        )
-        return await run_in_thread(search.find, abandon_on_cancel=True)
-
-    async def _look_up(self, key: str) -> Attr | None:
-        with contextlib.suppress(FsError):
-            return await self._prefetcher.look_up(key)
-        return None
-
-    # fetching
-
-    async def _fetch_beside_job(self, save: StoredSave) -> None:
-        began_s, outcome = trio.current_time(), "the job no longer needs the rest"
-        try:
-            async with trio.open_nursery() as nursery:
-                news = None
-                if self._cluster is not None:
-                    news = PrefetchNews(self._cluster.access.etcd, self._give_way)
-                    nursery.start_soon(news.run)
-                nursery.start_soon(self._watch_job, save, news)
-                outcome = "done" if await self._fetch(save) else "the rest does not fit into memory"
-                nursery.cancel_scope.cancel()
-        finally:
-            log.info(
-                "prefetched %d MiB of %s in %.1f s: %s", self._prefetcher.guessed_bytes >> 20,
-                save.key or ".", trio.current_time() - began_s, outcome,
-            )  # fmt: skip
-
-    async def _fetch(self, save: StoredSave) -> bool:
-        """Returns False if the share does not fit."""
-        position, nodes = self._request.position, self._request.nodes
-        own = await self._large_files(save.share.own, IDLE_FILES_KEPT)
-        common = await self._large_files(save.share.common, IDLE_FILES_KEPT - len(own))
-        if self._cluster is not None and len(self._cluster.names.membership.members) < nodes:
-            with contextlib.suppress(EtcdError):  # all nodes must choose the same brokers
-                await self._cluster.names.membership.read()
-        if not await self._fetch_ranges(part_of(common, position, nodes) + own):
-            return False
-        return nodes == 1 or await self._fetch_ranges(common)
-
-    async def _fetch_ranges(self, ranges: list[FileRange]) -> bool:
-        """Continues with the missing blocks whenever its requests were cancelled. False: they do not fit."""
-        at_once = self._core.settings.transfers
-        while True:
-            with trio.CancelScope() as self._requests_scope:
-                return await self._prefetcher.fetch_guess(ranges, at_once, self._wait_for_turn)
-
-    async def _large_files(self, keys: list[str], most: int) -> list[FileRange]:
-        files: dict[str, FileRange] = {}
-
-        async def look_up(key: str) -> None:
-            attr = await self._look_up(key)
-            if attr is not None and stat.S_ISREG(attr.mode) and attr.size >= LARGE_BYTES:
-                files[key] = FileRange(key, attr, range(attr.size))
-
-        await for_each(keys[: 2 * most], look_up, self._core.settings.transfers)
-        return [files[key] for key in keys if key in files][:most]
-
-    # giving way
-
-    def _give_way(self, use: JobUse) -> None:
-        self._paused_until_s = trio.current_time() + PAUSE_S
-        if use is JobUse.READS_OTHER:
-            self._requests_scope.cancel()
-        elif use is JobUse.MOVED_ON:
-            self._scope.cancel()
-
-    async def _wait_for_turn(self) -> None:
-        while trio.current_time() < self._paused_until_s or self._fetcher.demanded():  # noqa: ASYNC110 (no event reports the end of all downloads)
-            await trio.sleep(CHECK_S)
-
-    async def _watch_job(self, save: StoredSave, news: PrefetchNews | None) -> None:
-        """Pauses or ends the prefetch of all nodes, as the job's work on this one requires."""
-        while True:
-            use = self._current_use(save)
-            is_due = self._paused_until_s < trio.current_time() + PAUSE_S / 2
-            if use is not None and (is_due or use is JobUse.MOVED_ON):
-                self._give_way(use)
-                if news is not None:
-                    # shielded, because this node's prefetch may just have ended
-                    with trio.CancelScope(deadline=self._paused_until_s, shield=True):
-                        await news.tell(use)
-            await trio.sleep(CHECK_S)
-
-    def _current_use(self, save: StoredSave) -> JobUse | None:
-        large = (file for file in self._fetcher.demanded() if file.size >= LARGE_BYTES)
-        keys = [key for file in large for key in self._core.paths.current_keys(file.ino)]
-        if self._has_saved():
-            return JobUse.MOVED_ON
-        if any(map(save.has, keys)):
-            return JobUse.LOADS
-        if any(map(save.is_other_step, keys)):
-            return JobUse.MOVED_ON
-        return JobUse.READS_OTHER if keys else None
-
-    def _has_saved(self) -> bool:
-        """Returns whether the job writes a large file of a save, or has done so since the last call."""
-        core = self._core
-        written = {*core.open_files.writing_inodes(), *core.activity.last_saved}
-        core.activity.last_saved.clear()
-        large = (
-            ino for ino in written if core.open_files.arena.allocated_bytes(ino) >= LARGE_BYTES
-        )
-        keys = (
-            key for ino in large for key in core.paths.current_keys(ino) if kind_of(key) is not LOG
-        )
-        # tokenizer.model is a vocabulary, which jobs write at their start
-        stems = (key.removesuffix(".model") for key in keys)
-        return any(map(is_named_like_save, stems))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import time
+
 import mount
+from fs.policy.resume_search import LARGE_BYTES
 from fs.types import SpaceUse
 from mount.node.cluster.handover import Handover
 from mount.node.cluster.joining import ClusterAccess
@@ -11,6 +14,8 @@ from mount.node.cluster.replicas import ClusterReplicas
 from mount.node.core import Core
 from replicator.cluster.schema import NodeRecord
 from replicator.cluster.transport.messages import LAST_TAG
+
+STALE_LEASES = 2  # then the records of an earlier cluster on the same etcd have expired
 
 
 def _rounded(space: SpaceUse) -> tuple[int, int]:
@@ -35,6 +40,8 @@ class Presence:
         self._names = names
         self._replicas = replicas
         self._handover = handover
+        resources = core.resources
+        self._is_cold = access.has_new_arena and not (resources.is_job or resources.claim is None)
 
     def describe(self) -> NodeRecord:
         access, leader = self._access, self._names.leader
@@ -69,7 +76,18 @@ class Presence:
             has_room_left=leader is not None and leader.has_room_left,
             draining=leader is not None and leader.is_draining,
             unreachable=self._names.peers.failures(),
+            is_cold=self._stays_cold(),
         )
+
+    def _stays_cold(self) -> bool:
+        """Returns whether no job has used this node or its cluster. A node may hold replicas for a warm one."""
+        activity, membership = self._core.activity, self._names.membership
+        if activity.saved_bytes + activity.loaded_bytes >= LARGE_BYTES:
+            self._is_cold = False
+        elif self._is_cold and not membership.is_cold:
+            age_s = (time.time_ns() - self._access.mounted_ns) / 1e9
+            self._is_cold = age_s < STALE_LEASES * self._core.settings.lease_s
+        return self._is_cold
 
     def members_changed(self) -> None:
         self._replicas.holders.members_changed()

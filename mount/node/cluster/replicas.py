@@ -128,9 +128,9 @@ class ClusterReplicas:
         )
         cycles.open_versions.bind(self.open_versions)
         broker = Broker()
-        cycles.block_finder.bind(
-            SharedReads(node, broker, peers, membership, locations, core.index.node_ids)
-        )
+        node_ids = core.index.node_ids
+        self.shared_reads = SharedReads(node, broker, peers, membership, locations, node_ids)
+        cycles.block_finder.bind(self.shared_reads)
         part_sender = None
         if uploads is not None:
             transfer = uploads.transfer

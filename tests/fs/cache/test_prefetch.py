@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from fs.cache.downloads.streamed_range import StreamedRange
-from fs.cache.prefetch import FileRange, Prefetcher, RequestWindow, part_of
+from fs.cache.prefetch import BUCKET_BLOCK_S, FileRange, Prefetcher, RequestWindow, part_of
 from fs.storage.checksums import MIN_BLOCK_BYTES, digest
 from fs.threads import run_in_thread
 from fs.types import FH_CACHED
@@ -26,7 +26,7 @@ async def guess(node, ino, position=0, nodes=1):
     files = [FileRange("f", node.attr(ino), range(len(DATA)))]
     prefetcher = Prefetcher(node.vfs.catalog, node.open_files, node.cache, 0.05)
     return await prefetcher.fetch_guess(
-        part_of(files, position, nodes), 8, trio.lowlevel.checkpoint
+        part_of(files, position, nodes), RequestWindow(8), trio.lowlevel.checkpoint
     )
 
 
@@ -112,6 +112,15 @@ def test_window_grows_only_while_the_link_has_room(full_at, sizes):
     window = RequestWindow(16)
     for _ in range(150):
         window.note_block(max(1, window.size / full_at))
+    assert window.size in sizes
+
+
+@pytest.mark.parametrize(("full_at", "sizes"), [(4, range(4, 11)), (1000, [128])])
+def test_window_of_a_bucket_ignores_the_speed_of_nodes(full_at, sizes):
+    window = RequestWindow(128, BUCKET_BLOCK_S)
+    window.note_block(0.005)  # from another node
+    for _ in range(127):  # seven round trips, if each block adds a request
+        window.note_block(0.175 * max(1, window.size / full_at))
     assert window.size in sizes
 
 
