@@ -67,6 +67,7 @@ class StartPrefetch:
         self._core = core
         self._cluster = cluster
         self._store = uploads.transfer.store
+        self._is_bucket = as_directory(self._store) is None
         self._fetcher = cache.manager.fetcher
         self._prefetcher = Prefetcher(
             catalog, core.open_files, cache.manager, core.settings.reserve_share()
@@ -130,8 +131,10 @@ class StartPrefetch:
 
     async def _fetch(self, save: StoredSave, place: Place) -> bool:
         """Returns False if the share does not fit."""
-        own = await self._large_files(save.share.own, IDLE_FILES_KEPT)
-        common = await self._large_files(save.share.common, IDLE_FILES_KEPT - len(own))
+        own = await self._files(save.share.own, IDLE_FILES_KEPT)
+        large_count = sum(file.attr.size >= LARGE_BYTES for file in own)
+        common = await self._files(save.share.common, IDLE_FILES_KEPT - large_count)
+        del own[IDLE_FILES_KEPT - len(common) :]  # small files take no place of a large one
         if self._cluster is not None and len(self._cluster.names.membership.members) < place.nodes:
             with contextlib.suppress(EtcdError):  # all nodes must choose the same brokers
                 await self._cluster.names.membership.read()
@@ -146,7 +149,7 @@ class StartPrefetch:
         *wanted*: the inodes of the share. The other files of an earlier share give up their room, one at a time.
         """
         prefetcher, at_once = self._prefetcher, self._core.settings.transfers
-        usual_s = BUCKET_BLOCK_S if as_directory(self._store) is None else 0.0
+        usual_s = BUCKET_BLOCK_S if self._is_bucket else 0.0
         window = RequestWindow(at_once, usual_s)
         while True:
             with trio.CancelScope() as self._requests_scope:
@@ -157,16 +160,20 @@ class StartPrefetch:
             if self._requests_scope.cancelled_caught:
                 window = RequestWindow(at_once, usual_s)  # the job now shares the link
 
-    async def _large_files(self, keys: list[str], most: int) -> list[FileRange]:
+    async def _files(self, keys: list[str], most: int) -> list[FileRange]:
+        """Returns the files that are worth a prefetch, the large ones first."""
         files: dict[str, FileRange] = {}
+        # all ranks wait for an index such as .metadata, and a bucket answers late
+        least_bytes = 1 if self._is_bucket else LARGE_BYTES
 
         async def look_up(key: str) -> None:
             attr = await self._look_up(key)
-            if attr is not None and stat.S_ISREG(attr.mode) and attr.size >= LARGE_BYTES:
+            if attr is not None and stat.S_ISREG(attr.mode) and attr.size >= least_bytes:
                 files[key] = FileRange(key, attr, range(attr.size))
 
         await for_each(keys[: 2 * most], look_up, self._core.settings.transfers)
-        return [files[key] for key in keys if key in files][:most]
+        ordered = (files[key] for key in keys if key in files)
+        return sorted(ordered, key=lambda file: file.attr.size < LARGE_BYTES)[:most]
 
     # giving way
 

@@ -43,11 +43,15 @@ class Bucket:
 
     def __init__(self, cluster):
         self.cluster, self.sent, self.listed = cluster, collections.Counter(), []
+        self.index_reads = 0  # each node reads a small file itself
         store = cluster.store
         read_into, list_keys = store.read_into, store.list
 
         def count_read(key, offset, buffer, etag):
-            self.sent[key] += len(buffer)
+            if key.endswith(".metadata"):
+                self.index_reads += 1
+            else:
+                self.sent[key] += len(buffer)
             read_into(key, offset, buffer, etag)
 
         def count_list(prefix="", **options):
@@ -105,13 +109,15 @@ def test_each_byte_leaves_the_store_once_before_the_load(pause_s):
     async def story(bucket):
         bucket.cluster.network.delays_s[STORE] = 0.04
         nodes = await bucket.add("cab", pause_s)
-        assert bucket.sent == ONCE
+        assert (bucket.sent, bucket.index_reads) == (ONCE, 3)
         for place, node in enumerate(sorted(nodes, key=lambda node: node.name)):
             arena = node.parts.core.open_files.arena
             for key in SHARDS[2 * place : 2 * place + 2]:
                 assert arena.allocated_bytes((await node.stat(key)).ino) == SHARD_BYTES
         await load(nodes)
-        assert bucket.sent == ONCE
+        for node in nodes:
+            assert await node.read("b/run/step_20/.metadata") == b"index"
+        assert (bucket.sent, bucket.index_reads) == (ONCE, 3)
 
     with_bucket(story)
 
