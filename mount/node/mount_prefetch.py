@@ -18,7 +18,7 @@ import trio
 
 from fs.checkpoints.shares import in_order
 from fs.policy.resume_search import StoredSave
-from mount.node.start_prefetch import Place, StartPrefetch
+from mount.node.start_prefetch import SharePlace, StartPrefetch
 
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember
@@ -36,13 +36,15 @@ async def prefetch_for_mount(prefetch: StartPrefetch, cluster: ClusterMember | N
         with prefetch.scope:
             if cluster is not None:
                 await _follow_members(prefetch, cluster.names.membership, cluster.node)
-            elif save := await _find_recent(prefetch, [], Place(0, 1)):
-                await prefetch.fetch(save, Place(0, 1), is_outdated=trio.Event())
+            elif save := await _find_recent(prefetch, [], SharePlace(0, 1)):
+                await prefetch.fetch(save, SharePlace(0, 1), is_outdated=trio.Event())
     except Exception:
         log.exception("cannot prefetch; the job reads its checkpoint from the store")
 
 
-async def _find_recent(prefetch: StartPrefetch, run: list[str], place: Place) -> StoredSave | None:
+async def _find_recent(
+    prefetch: StartPrefetch, run: list[str], place: SharePlace
+) -> StoredSave | None:
     save = await prefetch.find(run, place)
     if save is not None and save.saved_ns < time.time_ns() - MAX_AGE_S * 10**9:
         log.info("not prefetching %s: it is older than %d days", save.key, MAX_AGE_S // 86400)
@@ -53,7 +55,7 @@ async def _find_recent(prefetch: StartPrefetch, run: list[str], place: Place) ->
 async def _follow_members(prefetch: StartPrefetch, membership: Membership, node: str) -> None:
     run: list[str] = []  # the names of the directories above the checkpoint
 
-    async def fetch_share(place: Place, is_outdated: trio.Event) -> None:
+    async def fetch_share(place: SharePlace, is_outdated: trio.Event) -> None:
         await prefetch.announce()
         await trio.sleep(QUIET_S)  # the other nodes announce their blocks too
         if is_outdated.is_set():
@@ -70,7 +72,7 @@ async def _follow_members(prefetch: StartPrefetch, membership: Membership, node:
     await _until_quiet(membership)
     is_cold = True
     while is_cold and node in (mounts := _mounts(membership)):
-        place, is_outdated = Place(in_order(mounts).index(node), len(mounts)), trio.Event()
+        place, is_outdated = SharePlace(in_order(mounts).index(node), len(mounts)), trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fetch_share, place, is_outdated)
             await _until_other(membership, mounts)

@@ -46,7 +46,7 @@ PAUSE_S = 1.0  # after a download of the job, which may be between two files
 START_S = 3600.0  # by then a job has loaded its checkpoint, or needs none
 
 
-class Place(NamedTuple):
+class SharePlace(NamedTuple):
     """The *position* of this node among the *nodes* that share a checkpoint."""
 
     position: int
@@ -77,7 +77,7 @@ class StartPrefetch:
         self._requests_scope = trio.CancelScope()
         self._is_outdated = trio.Event()
 
-    async def find(self, names: Collection[str], place: Place) -> StoredSave | None:
+    async def find(self, names: Collection[str], place: SharePlace) -> StoredSave | None:
         """Returns the save from which a job will probably resume, if its command has these *names*."""
         search = ResumeSearch(
             self._store,
@@ -105,7 +105,7 @@ class StartPrefetch:
         if self._cluster is not None:
             await self._prefetcher.announce(self._cluster.replicas.shared_reads)
 
-    async def fetch(self, save: StoredSave, place: Place, is_outdated: trio.Event) -> None:
+    async def fetch(self, save: StoredSave, place: SharePlace, is_outdated: trio.Event) -> None:
         """Returns when the share is fetched. Once *is_outdated* is set, it only waits to be cancelled."""
         self._is_outdated = is_outdated
         began_s, before_bytes = trio.current_time(), self._prefetcher.guessed_bytes
@@ -129,7 +129,7 @@ class StartPrefetch:
                 save.key or ".", trio.current_time() - began_s, outcome or "the job no longer needs the rest",
             )  # fmt: skip
 
-    async def _fetch(self, save: StoredSave, place: Place) -> bool:
+    async def _fetch(self, save: StoredSave, place: SharePlace) -> bool:
         """Returns False if the share does not fit."""
         own = await self._files(save.share.own, IDLE_FILES_KEPT)
         large_count = sum(file.attr.size >= LARGE_BYTES for file in own)
