@@ -25,7 +25,7 @@ def test_new_cluster_loads_its_checkpoint_from_ram(node, rgw):
     with FaultProxy(rgw.port) as proxy:
 
         def downloads():
-            keys = (request.key for request in proxy.seen("GetObject"))
+            keys = (request.key for request in proxy.seen("get_object"))
             return [key for key in keys if key.startswith("run/")]
 
         store = "--durable", f"s3://{bucket}", "--s3-endpoint", proxy.url
