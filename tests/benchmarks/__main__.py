@@ -1,4 +1,4 @@
-"""Runs the benchmarks, and rewrites the figures in docs/benchmarks.md and README.md, and the chart. Needs root.
+"""Runs the benchmarks, and rewrites the figures in docs/ and README.md, and the chart. Needs root.
 
 Results stay in build/benchmarks. Name parts to repeat only these, and to keep the results of the others.
 """
@@ -41,10 +41,13 @@ def write_documents(directory, root):
         for file in files
         if file.exists()
     }
-    (root / "docs").mkdir(exist_ok=True)
-    text = page.fill((harness.REPO_ROOT / "docs/benchmarks.md").read_text(), results)
-    readme = page.fill_readme((harness.REPO_ROOT / "README.md").read_text(), text)
-    for name, contents in (("docs/benchmarks.md", text), ("README.md", readme)):
+    texts = {
+        name: page.fill((harness.REPO_ROOT / name).read_text(), results) for name in page.PAGES
+    }
+    readme = (harness.REPO_ROOT / "README.md").read_text()
+    texts["README.md"] = page.fill_readme(readme, texts["docs/benchmarks.md"])
+    for name, contents in texts.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(contents)
         click.echo(f"wrote {root / name}")
     make_chart.draw(root / "docs")

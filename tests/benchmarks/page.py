@@ -7,13 +7,16 @@ from mount.bench.mounts import two_nodes
 from mount.bench.report import MOUNT
 from mount.upgrade import aliases
 from tests.benchmarks.job_costs import sites
+from tests.benchmarks.like_amazon import cases
 
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "plain copy"}
 _NO_CPU = "(?!CPU time)"
-# the parts that docs/benchmarks.md shows, each with a pattern for the start of its rows
+PAGES = "docs/benchmarks.md", "docs/internals/measurements.md"
+# the parts that these pages show, each with a pattern for the start of its rows
 SHOWN = {
     "job_costs": "",
+    "like_amazon": "(?!depth|bytes)|bytes.*quarter",
     "node": "",
     "ranks_limited": _NO_CPU,
     "small_calls": "",
@@ -29,6 +32,16 @@ A restarted job initialises for 8 s, during which ckptfs downloads its checkpoin
 For [an assumed site](docs/benchmarks.md#wasted-time-at-three-sites) of 64 nodes, a formula turns
 these figures into the share of time that is wasted. It goes from {:.1f}% to {:.1f}% with blocking saves, and from
 {:.1f}% to {:.1f}% with asynchronous ones."""
+AMAZON_HEADLINE = """\
+On a bucket that [simulates Amazon's timing](docs/benchmarks.md#beside-amazons-connector), a cold `dcp.load` takes
+{:.2g} times as long as with Amazon's s3torchconnector, or {:.2g} times if new nodes could prefetch. A save blocks
+{:.2g} times as long, and needs {:.2g} times as long to reach the bucket."""
+AMAZON_ROWS = (
+    cases.CASES["dcp"].row,
+    cases.CASES["new-nodes"].row,
+    cases.STALL,
+    cases.CASES["numbered"].row,
+)
 
 
 def number(value):
@@ -68,7 +81,7 @@ def table(result, shown=""):
 def read_table(text, part):
     """Returns the table of a part on the page, by row and column: the median, and the extremes if they differ."""
     block = text.partition(f"<!-- results: {part} -->")[2].partition("<!-- end -->")[0]
-    if not block:
+    if not block.strip():
         return {}
     head, _, *lines = (
         [cell.strip() for cell in line.split("|")[1:-1]]
@@ -101,8 +114,12 @@ def fill(text, results):
 
 def fill_readme(readme, text):
     """Returns the README with the medians of the page *text*, so that the two cannot differ."""
-    if not (waste := read_table(text, "waste")):
-        return readme
-    rows = (cells for name, cells in waste.items() if name.startswith("64 nodes"))
-    percents = (cells[side][0] for cells in rows for side in sites.SIDES)
-    return _replace(readme, {"job_costs": HEADLINE.format(*percents)})
+    blocks = {}
+    if waste := read_table(text, "waste"):
+        rows = (cells for name, cells in waste.items() if name.startswith("64 nodes"))
+        percents = (cells[side][0] for cells in rows for side in sites.SIDES)
+        blocks["job_costs"] = HEADLINE.format(*percents)
+    if amazon := read_table(text, "like_amazon"):
+        ratios = (amazon[row][cases.RATIO][0] for row in AMAZON_ROWS)
+        blocks["like_amazon"] = AMAZON_HEADLINE.format(*ratios)
+    return _replace(readme, blocks)

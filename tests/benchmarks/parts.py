@@ -79,6 +79,11 @@ PARTS = {
         "--rank-mib 4 --transfer-s 2 --rounds 1",
         limit_s=1800,
     ),
+    "like_amazon": Part(
+        "python -m tests.benchmarks.like_amazon",
+        "--width 32 --slowdown 0.1 --initialisation-s 0 --rounds 1",
+        limit_s=1200,
+    ),
     "node": Part(f"{_RACE} --workload node --mib 672", _TINY_RACE, limit_s=600),
     "ranks": Part(_RANKS, _TINY_RACE, limit_s=900),
     "ranks_limited": Part(

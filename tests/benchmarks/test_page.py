@@ -10,7 +10,7 @@ STALL = Result([Row("stall", "s", False, {"ckptfs": [1, 9, 2], "disk": [1234.4]}
 
 
 def test_each_table_of_the_page_comes_from_a_part():
-    blocks = page.BLOCK.findall((REPO_ROOT / "docs/benchmarks.md").read_text())
+    blocks = page.BLOCK.findall("".join((REPO_ROOT / name).read_text() for name in page.PAGES))
     names = [name for _, name, _ in blocks]
     assert names and sorted(names) == sorted({*page.SHOWN, "waste"}.intersection(names))
     assert page.SHOWN.keys() <= PARTS.keys()

@@ -132,12 +132,10 @@ def test_help_and_readme_offer_both_ways_in() -> None:
         assert start in str(cli.help) and start in PAGES[0].read_text()
 
 
-def test_the_chart_reads_each_system_from_the_race() -> None:
-    panels = make_chart.read_panels((REPO_ROOT / "docs/benchmarks.md").read_text())
-    assert list(panels) == list(make_chart.PANELS)
-    for row in panels.values():
-        assert row.keys() >= {"ckptfs", "rclone"}  # JuiceFS is measured only where it is installed
-        assert all(len(seconds) in (1, 3) for seconds in row.values())
+def test_the_page_has_each_row_of_the_chart() -> None:
+    table = make_chart.read_table((REPO_ROOT / "docs/benchmarks.md").read_text(), "job_costs")
+    for row in make_chart.JOB_ROWS:
+        assert [len(seconds) in (1, 3) for seconds in table[row].values()] == [True, True]
 
 
 def test_all_rows_of_a_table_have_the_same_cells() -> None:
