@@ -45,13 +45,14 @@ class Sample(NamedTuple):
 
 def cold_loads(site: AmazonSite, cases: dict[str, Case], plan: Plan) -> Iterator[Sample]:
     """In each round, a new node loads each checkpoint once."""
-    # A new cluster prefetches the run that saved last, so that must be another one.
+    # A new cluster prefetches the run that saved last. So that is another one, large enough to count as weights.
     models = {name: case.model.whole() for name, case in cases.items()}
-    _store(site, models | {"other": Model(TORCH, layers=1, width=1)})
+    _store(site, models | {"other": Model(TORCH, layers=1, width=64)})
     for number in range(plan.rounds):
         site.bucket.restore()
         site.bucket.set_slowdown(0)
         with site.cluster(OURS) as (node,):
+            site.wait_until_quiet()
             site.bucket.set_slowdown(plan.slowdown)
             for name, case in cases.items():
                 places = {
