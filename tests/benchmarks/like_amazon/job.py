@@ -3,17 +3,18 @@
 Ranks are forks, so that torch is imported once. Each load is compared with the saved values after its time has ended.
 """
 
+import contextlib
 import dataclasses
 import gc
 import multiprocessing
 import os
 import shutil
-import signal
 import tempfile
 import time
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
+from multiprocessing import connection
 
 import safetensors.torch
 import torch
@@ -42,21 +43,36 @@ def save(model: Model, places: Sequence[Place], version: int = 0) -> Period:
 
 
 def load(model: Model, places: Sequence[Place], version: int = 0) -> Period:
-    """Loads into tensors that exist. Raises AssertionError unless they get the values of that *version*."""
+    """Loads into tensors that exist. Raises EOFError unless they get the values of that *version*."""
     return _run_ranks(_load, model, places, version)
 
 
 def _run_ranks(action: Callable, model: Model, places: Sequence[Place], version: int) -> Period:
     context = multiprocessing.get_context("fork")
     gc.freeze()  # a collection in a fork would copy the pages of all imported objects
-    with (
-        tempfile.TemporaryDirectory() as meeting,
-        context.Pool(model.ranks, signal.signal, (signal.SIGTERM, signal.SIG_DFL)) as pool,
-    ):
+    with tempfile.TemporaryDirectory() as meeting, contextlib.ExitStack() as stack:
         run_rank = partial(_run_rank, action, model, places, version, f"file://{meeting}/ranks")
-        results = pool.imap_unordered(run_rank, range(model.ranks))
-        starts_s, ends_s = zip(*(results.next(DEADLINE_S) for _ in range(model.ranks)), strict=True)
+        ranks, periods = {}, []
+        for rank in range(model.ranks):
+            ours, theirs = map(stack.enter_context, context.Pipe())
+            process = context.Process(target=_report, args=(theirs, run_rank, rank))
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+            theirs.close()
+            ranks[ours] = rank
+        while ranks:
+            links = connection.wait(ranks, DEADLINE_S)
+            assert links, f"the ranks {[*ranks.values()]} have not ended"
+            periods.append(links[0].recv())  # EOFError: the rank has failed, and printed why
+            del ranks[links[0]]
+    starts_s, ends_s = zip(*periods, strict=True)
     return min(starts_s), max(ends_s)
+
+
+def _report(link: connection.Connection, run_rank: Callable[[int], Period], rank: int) -> None:
+    link.send(run_rank(rank))
+    time.sleep(DEADLINE_S)  # until it is killed; its end would break the barrier of a slower rank
 
 
 def _run_rank(
