@@ -66,7 +66,9 @@ class Pace:
         """Surrounds the upload of a part. At half the rate, half as many begin as the node could send."""
         if self.halvings:
             async with self._starting:
-                period_s = min(self._part_s + MAX_PAUSE_S, self._part_s * 2**self.halvings)
+                # the time of a part may include the retries of an outage
+                part_s = min(self._part_s, MAX_PAUSE_S)
+                period_s = min(part_s + MAX_PAUSE_S, part_s * 2**self.halvings)
                 await trio.sleep_until(self._started_s + period_s / self._at_once)
                 self._started_s = trio.current_time()
         began_s = trio.current_time()

@@ -90,5 +90,7 @@ class PartRequests:
 
     def _late_s(self, size_bytes: int) -> float:
         """Returns the time after which a part is late. A smaller part need not be faster than a larger one."""
-        times_s = sorted(took_s * max(1, size_bytes / size) for took_s, size in self._recent)
+        # the time of a file's short last part is mostly latency
+        recent = ((took_s, size) for took_s, size in self._recent if 8 * size >= size_bytes)
+        times_s = sorted(took_s * max(1, size_bytes / size) for took_s, size in recent)
         return LATE_FACTOR * times_s[(len(times_s) - 1) * 9 // 10] if times_s else math.inf

@@ -179,7 +179,7 @@ DESCRIPTIONS = {
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
         "part_size": (
-            "size of a multipart-upload part; `5MiB` to `64MiB`; the default grows to 128 MiB for large files, and "
+            "size of a multipart-upload part; `5MiB` to `64MiB`; the default grows to 64 MiB for large files, and "
             "means 256 MiB in a directory"
         ),
         "transfers": (

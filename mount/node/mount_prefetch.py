@@ -46,6 +46,8 @@ async def _find_recent(
     prefetch: StartPrefetch, run: list[str], place: SharePlace
 ) -> StoredSave | None:
     save = await prefetch.find(run, place)
+    if save is not None and save.is_export:
+        return None  # a final model or a base model, from which no job resumes
     if save is not None and save.saved_ns < time.time_ns() - MAX_AGE_S * 10**9:
         log.info("not prefetching %s: it is older than %d days", save.key, MAX_AGE_S // 86400)
         return None

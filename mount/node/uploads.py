@@ -36,7 +36,7 @@ from replicator.writeback.publisher import Publisher
 log = logging.getLogger("ckptfs.tier")
 
 DIRECTORY_PART_BYTES = 256 << 20  # each part costs an fsync
-GROWN_PART_BYTES = 128 << 20  # a connection to Amazon S3 needs under two seconds
+GROWN_PART_BYTES = 64 << 20  # proxies often refuse requests above 100 MB
 OUTAGE_S = 1.0  # if all requests fail for this long, the store counts as unreachable
 
 

@@ -6,7 +6,8 @@ Invariants:
 - Beyond the first blocks, readahead stops when three times as much was requested as was read. So a load of a tenth
   leaves most of the file alone, and random reads fetch only their blocks.
 - Bytes count once, however many programs read them.
-- A program that hops from one header to the next is about to load what lies between them.
+- A program that has read the directory at the end of an archive, and hops from one header to the next, is
+  about to load what lies between them.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class Readahead:
         is_hop = len(last) <= HEADER_BYTES and 0 < offset - last.stop <= self._max_hop_bytes
         self._last = range(offset, end)
         self._hops, self._hops_from = (self._hops + 1, self._hops_from) if is_hop else (0, offset)
-        if self._hops < HOPS_IN_A_ROW:
+        if self._hops < HOPS_IN_A_ROW or not self._read.marks[-1]:
             return offset
         start, self._hops_from = self._hops_from, offset
         return start

@@ -71,8 +71,10 @@ class SpareCopies:
     async def copy_ahead(self, plan: Plan) -> None:
         """Begins the large copies that the switch to a plan should need. They last until `close`."""
         objects, is_large = self.transfer.objects, self.copied.is_large
-        replacing, renamed = [], []
+        replacing, renamed, senders = [], [], set[str]()
         async for found in in_slices(plan.uploads):
+            if found.new and is_large(found.size):
+                senders.add(self.transfer.sender_of(found.new.attr, is_here=False))
             if found.old and is_large(found.old.size):
                 replacing.append(found)
             if found.new and is_large(found.size) and (source := objects.copy_of(found.new.attr)):
@@ -81,7 +83,7 @@ class SpareCopies:
             voided = {found.key for found in plan.first}  # a deletion voids the uploads to its key
             renamed = [copy for copy in renamed if copy.key not in voided]
             self._tasks.append(scope := trio.CancelScope())
-            self.events.start_task(partial(self._copy_ahead, replacing, renamed, scope))
+            self.events.start_task(partial(self._copy_ahead, replacing, renamed, senders, scope))
 
     def close(self) -> None:
         for scope in self._tasks:
@@ -92,8 +94,13 @@ class SpareCopies:
                 self.copied.release(key, copy.ready)
 
     async def _copy_ahead(
-        self, replacing: list[Difference], renamed: list[_CopyAhead], scope: trio.CancelScope
+        self,
+        replacing: list[Difference],
+        renamed: list[_CopyAhead],
+        senders: set[str],
+        scope: trio.CancelScope,
     ) -> None:
+        """*senders*: the nodes that have written the files. A login node may have a poor link to the store."""
         remote, copies = self.transfer.remote, list[_CopyAhead]()
 
         async def fill(copy: _CopyAhead) -> None:
@@ -108,7 +115,7 @@ class SpareCopies:
                     for copy in [*await self._spares_for(replacing), *renamed]:
                         if self._ahead.setdefault(copy.key, copy) is copy:
                             copies.append(copy)
-                helpers = remote.helpers() if remote else []
+                helpers = [node for node in remote.helpers() if node in senders] if remote else []
                 await for_each(copies, fill, max(MIN_FILES, FILES_PER_NODE * (len(helpers) + 1)))
         finally:
             for copy in copies:

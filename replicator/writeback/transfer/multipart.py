@@ -213,6 +213,7 @@ class MultipartUpload:
                         return
                     except KeyRefused as error:
                         self.refusal = error
+                        self._stop_growing()
                         return
                     except UploadMissing as error:
                         log.info("restarting the upload of %s: %s", self.key, error)
@@ -243,6 +244,12 @@ class MultipartUpload:
         if self._earlier_entries(least_bytes):  # release 0.8.0 has begun it
             return least_bytes
         return grown_part_bytes(transfer, self.size, least_bytes)
+
+    def _stop_growing(self) -> None:
+        """Returns to the configured size of parts, because the store may have refused the larger ones."""
+        transfer = self._transfer
+        if self._part_bytes() > part_bytes_for(transfer, self.size):
+            transfer.sizes = replace(transfer.sizes, grown_part_bytes=0)
 
     async def _delegate(self, part_bytes: int) -> CompletedParts | None:
         """Lets other nodes upload the whole file. None: they cannot, but may have sent some parts."""

@@ -56,7 +56,9 @@ class Measured(NamedTuple):
 def shard(tag: str, size_bytes: int) -> bytes:
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w") as entries:
-        entries.writestr("archive/data/0", random.Random(tag).randbytes(size_bytes))
+        entries.writestr(
+            zipfile.ZipInfo("archive/data/0"), random.Random(tag).randbytes(size_bytes)
+        )
     return archive.getvalue()
 
 

@@ -144,6 +144,16 @@ def test_only_a_recent_checkpoint_is_prefetched(kind, is_old):
     with_bucket(story, **kind)
 
 
+def test_a_final_model_is_not_prefetched():
+    async def story(bucket):
+        await bucket.cluster.sleep(3600)
+        bucket.cluster.store.put("b/run/model.safetensors", contents("model"), {})
+        await bucket.add("a")
+        assert not bucket.sent
+
+    with_bucket(story)
+
+
 def test_read_only_mount_prefetches_nothing():
     async def story(bucket):
         await bucket.add("a")

@@ -83,6 +83,10 @@ def test_random_reads_fetch_only_their_blocks(size, seed):
     assert play(size, reads)[0] == len(set(reads)) * BLOCK
 
 
+def test_a_look_at_evenly_spaced_rows_fetches_only_their_blocks():
+    assert play(400 * MIB, [(at * 40 * MIB + 4096, 4096) for at in range(1, 10)])[0] == 9 * BLOCK
+
+
 DATA = random.Random(1).randbytes(21 * MIB + 5)
 
 

@@ -79,6 +79,25 @@ def test_a_large_file_gets_larger_parts(kib, grown_bytes, parts):
     play(story, replicas=0)
 
 
+@pytest.mark.parametrize("writer", [0, 1], ids=["elected", "other"])
+def test_parts_shrink_again_if_the_store_refuses_large_ones(writer):
+    async def story(site):
+        nodes, put_part = await site.add("ab"), site.store.put_part
+
+        def put_small(key, upload_id, number, body):
+            if len(body) > 1024:
+                raise StoreRefused("EntityTooLarge")
+            return put_part(key, upload_id, number, body)
+
+        site.store.put_part = put_small
+        use_sizes(nodes, PART_BYTES)
+        await nodes[writer].write("model", DATA[: 200 << 10])
+        await until_stored(site.cluster, {"model": DATA[: 200 << 10]})
+        await site.until_tidy()
+
+    play(story, replicas=0)
+
+
 def test_only_the_default_size_grows():
     assert transfer_sizes(16 << 20, is_directory=False).grown_part_bytes > 16 << 20
     assert not transfer_sizes(8 << 20, is_directory=False).grown_part_bytes
@@ -180,6 +199,16 @@ def test_all_nodes_copy_a_renamed_directory():
         await site.finish(files)
         assert set(site.done["copy_part"]) == set("abc") and not site.whole_copies()
         assert not keys_below(site.store, "run/step_1/") and not site.parts
+
+    play_copies(story)
+
+
+def test_a_node_that_does_not_save_copies_nothing():
+    async def story(site):
+        await site.begin("ab", "fixed", steps=1)
+        await site.add("c")
+        await site.finish(await save(site.ranks, "fixed", 2, SHARD_BYTES))
+        assert set(site.done["copy_part"]) == set("ab")
 
     play_copies(story)
 
