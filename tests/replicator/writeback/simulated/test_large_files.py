@@ -126,7 +126,7 @@ class CopyingSite(Site):
 
     def __init__(self, cluster):
         super().__init__(cluster)
-        self.order, self.copy_errors = [], {}
+        self.order, self.copy_errors, self.hanging = [], {}, set()
         self.store.limits = self.store.limits._replace(max_copy_bytes=COPY_BYTES)
         self.store.plan = FaultPlan(self._on_request)
 
@@ -137,7 +137,8 @@ class CopyingSite(Site):
         elif call.operation == "copy_part":
             if error := self.copy_errors.get(processes.current.get().host.name):
                 raise error
-            processes.block_on(self.cluster.sleep, COPY_S)
+            is_hanging = processes.current.get().host.name in self.hanging
+            processes.block_on(self.cluster.sleep, 600 if is_hanging else COPY_S)
 
     async def begin(self, names, layout, steps=2):
         """Stores the first saves of a job, and forgets their requests."""
@@ -240,6 +241,7 @@ def test_the_elected_node_copies_if_another_cannot(fault, monkeypatch):
         await site.begin("ab", "fixed", steps=1)
         helper = await site.cluster.add("c")
         await site.cluster.sleep(1)
+        site.ranks.append(Process(helper))  # only nodes that save make copies
         if fault == "0.8.0":
             execute = FileUploader._execute
 
@@ -248,11 +250,14 @@ def test_the_elected_node_copies_if_another_cannot(fault, monkeypatch):
                 return execute(uploader, type(order)(**fields | {"source": None}), report)
 
             monkeypatch.setattr(FileUploader, "_execute", without_source)
-        elif fault != "dead":
+        elif fault == "dead":
+            site.hanging.add("c")
+        else:
             site.copy_errors["c"] = (StoreRefused if fault == "refused" else StoreError)("no")
         files = await save(site.ranks, "fixed", 2, SHARD_BYTES)
         if fault == "dead":
             await site.cluster.until(lambda: "c" in site.asked["copy_part"])
+            await site.cluster.sleep(30)  # its own file is uploaded
             helper.power_off()
         await site.finish(files)
         assert site.whole_copies() and set(site.done["copy"]) == {"a"}
