@@ -176,7 +176,7 @@ def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Comma
     "--domain",
     multiple=True,
     metavar="LEVEL=LABEL",
-    help="Failure domain of this node: zone=Z, rack=R, host=H.",
+    help="Failure domain of this node: zone=Z, rack=R, host=H. within=Z keeps replicas in Z.",
 )
 @_option(
     "--listen ADDRESS",

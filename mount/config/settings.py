@@ -30,7 +30,7 @@ AUTO = "auto"  # as `cluster`: the nodes find each other through the store
 DEFAULT_PORT = 2379
 DEFAULT_SIZE = "50%"
 DEFAULT_DISK_SIZE = "80%"
-LEVELS = ("zone", "rack", "host")
+LEVELS = ("zone", "rack", "host", "within")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 SCHEMES = ("etcd", "etcds")  # without and with TLS
 _FORM = "write etcds://HOST:PORT[,HOST:PORT][/NAME], or etcd:// if etcd has no TLS"
@@ -205,7 +205,8 @@ DESCRIPTIONS = {
             "`etcds://HOST:PORT[,HOST:PORT][/NAME]`, or `etcd://` without TLS"
         ),
         "node": "name of this node in the cluster",
-        "domain": "failure domain: `zone`, `rack` and `host`; replicas go to others. As a variable: `rack=r1,zone=a`",
+        "domain": "failure domain: `zone`, `rack` and `host`; replicas go to others, "
+        "but stay among nodes with the same `within`. As a variable: `rack=r1,zone=a`",
         "listen": "address for other nodes: `HOST[:PORT]`, where HOST may be an interface or a subnet; "
         "empty: the local address of connections to etcd, any port",
         "tls": "directory with `ca.pem`, `node.pem` and `node.key` (see `ckptfs certs`)",

@@ -3,6 +3,8 @@
 Invariants:
 - The copies are all on different nodes. They are also in different failure domains, at the widest level (zone, rack,
   host) with enough domains.
+- New copies stay among the nodes with the same label `within`, because traffic between a cloud's zones is billed. They
+  leave only if too few other machines there can accept them.
 - All nodes compute the same result, whatever the order in which they learn of the members, so they need no
   coordination.
 - Nodes that already have a copy are preferred over equally good ones, so nothing moves without need, even if nodes
@@ -29,6 +31,7 @@ from replicator.cluster.schema import NodeRecord, node_of
 # The widest level first. NODE is the narrowest: two nodes on one machine are better than one.
 LEVELS = ("zone", "rack", "host")
 NODE = "node"
+WITHIN = "within"  # a label beside the levels: it keeps copies together
 MAX_CACHED = 1 << 16
 
 
@@ -44,6 +47,11 @@ class Member(NamedTuple):
             return self.name
         upto = LEVELS[: LEVELS.index(level) + 1]
         return "\0".join(self.domains.get(each, "") for each in upto)
+
+    def is_near(self, other: Member) -> bool:
+        """Returns whether a copy to *other* is free. A node without the label, as of an older release, is near all."""
+        own, theirs = self.domains.get(WITHIN), other.domains.get(WITHIN)
+        return own is None or theirs is None or own == theirs
 
 
 class Placement(NamedTuple):
@@ -64,6 +72,11 @@ class Ring:
         # other levels cannot separate all nodes
         common = [level for level in LEVELS if all(level in each.domains for each in by_name)]
         self._levels = (*common, NODE)
+        # The order of the search, as (only near nodes, level). A distant machine is better than the same machine.
+        apart = common if "host" in common else self._levels
+        self._passes = [(False, level) for level in self._levels]
+        if len({each.domains.get(WITHIN) for each in by_name} - {None}) > 1:
+            self._passes[:0] = [(True, level) for level in apart]
         self._order = _interleaved(by_name, self._levels)
         self._place = {member.name: place for place, member in enumerate(self._order)}
 
@@ -88,11 +101,14 @@ class Ring:
         if without:
             others = [each for each in others if each.name in having or each.name not in without]
         best = [self._order[place]]
-        for level in self._levels:
+        for only_near, level in self._passes:
             taken = {member.domain(level) for member in best}
             for member in others:
                 if len(best) > copies:
                     break
+                # an existing copy needs no traffic, wherever it is
+                if only_near and member.name not in having and not best[0].is_near(member):
+                    continue
                 if member.domain(level) not in taken:
                     best.append(member)
                     taken.add(member.domain(level))
@@ -105,9 +121,11 @@ class Ring:
         """Returns the first node behind *after* that is separated from *holders* at the widest possible level."""
         place = self._place[after]
         ring = self._order[place + 1 :] + self._order[: place + 1]
-        for level in self._levels:
+        for only_near, level in self._passes:
             taken = {self._order[self._place[name]].domain(level) for name in holders}
             for member in ring:
+                if only_near and not self._order[place].is_near(member):
+                    continue
                 if member.name not in without and member.domain(level) not in taken:
                     return member.name
         return None
@@ -142,7 +160,8 @@ class ReplicaSet:
 
     def __init__(self, members: Mapping[str, NodeRecord]) -> None:
         staying = {name: record for name, record in members.items() if not record.leaving}
-        self._ring = Ring(Member(name, record.domain) for name, record in staying.items())
+        self._members = {name: Member(name, record.domain) for name, record in members.items()}
+        self._ring = Ring(self._members[name] for name in staying)
         limits = [(_limit(record), name) for name, record in staying.items()]
         self._limits = sorted((limit, name) for limit, name in limits if limit)
         self._place = functools.lru_cache(MAX_CACHED)(self._ring.place)
@@ -160,6 +179,8 @@ class ReplicaSet:
         elif live and self._ring.names:
             # only leaving nodes have the file
             nodes = sorted(set(self._ring.names) - without) or sorted(self._ring.names)
+            if source := self._members.get(min(live)):
+                nodes = [name for name in nodes if source.is_near(self._members[name])] or nodes
             first = nodes[_hash(owner) % len(nodes)]
         else:
             return None

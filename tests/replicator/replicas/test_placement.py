@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mount.config.settings import check_node, parse_domains
 from replicator.cluster.schema import NodeRecord
 from replicator.replicas.placement import LEVELS, Member, ReplicaSet, Ring
 from tests.support.workloads import seeds
@@ -189,3 +190,55 @@ def test_replacement_is_in_another_rack_than_the_remaining_copy() -> None:
         for stays in made.keys() - {node}:
             chosen = replica_set.instead_of(node, [node, stays], 2, 10, ())
             assert len({made[name].domains["rack"] for name in chosen}) == 2
+
+
+def zoned(*names: str, **changes: dict[str, object]) -> ReplicaSet:
+    """Returns nodes that keep their copies within the zone that is the first letter of their name."""
+    records = {}
+    for name in names:
+        domain = parse_domains((f"within={name[0]}",))
+        check_node(name, domain)
+        records[name] = NodeRecord("", "", **{"domain": domain, **changes.get(name, {})})
+    return ReplicaSet(records)
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_copies_stay_within_a_zone_with_even_load(copies: int) -> None:
+    names = [f"{zone}{n}" for zone, count in (("a", 3), ("b", 5), ("c", 16)) for n in range(count)]
+    replica_set, load = zoned(*names), Counter()
+    for name in names:
+        placed = replica_set.of(name, [name], copies)
+        assert {holder[0] for holder in placed.holders} == {name[0]} and not placed.degraded
+        load.update(placed.holders[1:])
+        assert {each[0] for each in replica_set.instead_of(name, [], copies, 1, ())} == {name[0]}
+    assert load == dict.fromkeys(names, copies)
+
+
+def test_copies_leave_a_zone_that_cannot_hold_them() -> None:
+    assert zoned("a1", "b1").of("a1", ["a1"], 1) == (("a1", "b1"), False)
+    assert zoned("a1", "b1").instead_of("a1", [], 1, 1, ()) == ("b1",)
+    assert zoned("a1", "a2", "b1").of("a1", ["a1"], 2) == (("a1", "a2", "b1"), False)
+    for unable in ({"refuses_bytes": 10}, {"leaving": True}):
+        assert zoned("a1", "a2", "b1", a2=unable).of("a1", ["a1"], 1, 10).holders == ("a1", "b1")
+    one_machine = [Member(name, {"within": name[0], "host": name[0]}) for name in ("a1", "a2", "b")]
+    assert Ring(one_machine).place("a1", 1) == (("a1", "b"), False)
+
+
+def test_copy_in_another_zone_does_not_move() -> None:
+    assert zoned("a1", "a2", "b1").of("a1", ["a1", "b1"], 1).holders == ("a1", "b1")
+
+
+def test_leaving_node_hands_its_files_to_its_own_zone() -> None:
+    names = [f"{zone}{n}" for zone in "abcd" for n in range(3)]
+    for name in names:
+        placed = zoned(*names, **{name: {"leaving": True}}).of(name, [name], 1)
+        assert [holder[0] for holder in placed.holders] == [name[0]] * 2
+
+
+def test_first_labels_of_an_upgrade_change_no_placement() -> None:
+    names = [f"a{n}" for n in range(8)] + ["b0"]
+    old = {name: {"domain": {}} for name in names}
+    before, after = zoned(*names, **old), zoned(*names, **{name: old[name] for name in names[2:-1]})
+    for name in names[2:-1]:
+        assert after.of(name, [name], 2) == before.of(name, [name], 2)
+    assert len({after.of(name, [name], 1).holders[1] for name in names}) >= len(names) - 2
