@@ -20,6 +20,7 @@ from fs.fuse.takeover import OpenTable
 from fs.threads import run_in_thread
 from mount.control.handlers.drain import drain_before_exit
 from mount.daemon.supervision import units
+from mount.daemon.unstored_log import UnstoredLog
 from mount.monitoring.log_format import one_line
 from mount.node.node import Node
 from mount.protocol.answers import DrainAnswer
@@ -40,6 +41,7 @@ class LastDrain:
         self._table = table
         self._run = RunDir(run_dir.name, run_dir.parent)
         self._has_drained = False
+        self._unstored = UnstoredLog(node, self._say)
         # exists for as long as any process uses the filesystem
         self._in_use: Path | None = None
         if (info := mounts.info_at(self._run.mountpoint())) is not None:
@@ -84,7 +86,9 @@ class LastDrain:
         self._has_drained = True
         if is_unmounted:
             await self._closes_done.wait()
-        answer = await drain_before_exit(self._node, timeout_s)
+        is_job = self._node.core.resources.is_job  # its launcher reports to the job's output
+        async with contextlib.nullcontext() if is_job else self._unstored.following():
+            answer = await drain_before_exit(self._node, timeout_s)
         if is_last:
             await self._report(answer)
         return answer.unsaved_count
@@ -107,8 +111,10 @@ class LastDrain:
         fate = "this shutdown loses them" if is_lost else "mount again before a reboot loses them"
         lines.append(f"changes that exist only in this node's RAM: {answer.unsaved_count}; {fate}")
         for line in lines:
-            log.warning("%s", line)
+            self._say(logging.WARNING, line, syslog.LOG_ERR)
+
+    def _say(self, level: int, line: str, priority: int = syslog.LOG_NOTICE) -> None:
+        log.log(level, "%s", line)
         if self._run.log.exists() and os.path.samestat(os.fstat(2), self._run.log.stat()):
             syslog.openlog("ckptfs", facility=syslog.LOG_DAEMON)
-            for line in lines:
-                syslog.syslog(syslog.LOG_ERR, one_line(f"{self._run.mountpoint()}: {line}"))
+            syslog.syslog(priority, one_line(f"{self._run.mountpoint()}: {line}"))

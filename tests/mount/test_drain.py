@@ -183,6 +183,21 @@ def test_sigterm_drains_while_mounted(make_mount: MakeMount, disk: Disk) -> None
     assert "everything is durable" in mount.log()
 
 
+def test_sigterm_names_files_before_it_waits(make_mount: MakeMount, disk: Disk) -> None:
+    mount = durable_mount(make_mount, disk, stop_grace_s=NEVER_S)
+    disk.go_offline()
+    (mount.path / "model.pt").write_bytes(b"a")
+    (mount.path / "latest").symlink_to("model.pt")
+    supervisor = mount.supervisor_pid
+    os.kill(supervisor, signal.SIGTERM)
+    wait_until(lambda: "files that are not stored yet: 2" in mount.log(), "the names")
+    assert re.findall("not stored yet: ([a-z.]+)", mount.log()) == ["model.pt", "latest"]
+    assert "after all" not in mount.log()
+    disk.go_online()
+    wait_for_end(mount, supervisor)
+    assert sorted(re.findall("stored after all: (.+)", mount.log())) == ["latest", "model.pt"]
+
+
 def test_sigterm_stops_after_the_grace_period(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk, stop_grace_s=1.5)
     disk.go_offline()

@@ -121,7 +121,7 @@ async def _until_published(node: Node, cluster: ClusterMember) -> None:
         await trio.sleep(LOOK_S)
 
 
-def _uploads_last(node: Node) -> bool:
+def uploads_last(node: Node) -> bool:
     """Returns whether this node's uploads are the last, so that all changes which the store lacks may be lost."""
     is_alone = node.cluster is None or not node.cluster.handover.has_staying_nodes()
     return is_alone and node.uploads is not None and node.coordinator.is_publisher
@@ -129,7 +129,7 @@ def _uploads_last(node: Node) -> bool:
 
 async def _unsaved_changes(node: Node) -> list[UnsavedReport]:
     reports = []
-    if _uploads_last(node):
+    if uploads_last(node):
         page = await node.require_uploads().durability.unsaved_page("", 0, MAX_NAMED)
         reports += [report_change(node, change) for _, change in page]
     inos = [] if node.cluster is None else node.cluster.handover.left()[:MAX_NAMED]
@@ -267,7 +267,7 @@ async def _to_other_nodes(
     until_published = partial(_until_published, node, cluster)
     left, is_late = await cluster.handover.drain_for_exit(timeout_s, until_published)
     answer = DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left) or is_late)
-    if _uploads_last(node):
+    if uploads_last(node):
         pending = await summarize_unsaved(node, "", DrainAnswer)
         answer.unsaved = list(
             {one.key: one for one in (*answer.unsaved, *pending.unsaved)}.values()
