@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import copyreg
 import io
+import os
 import pickle
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 HYPERPOD_CLASS = "_SageMakerStorageInfo"
 DCP_CLASS = ("torch.distributed.checkpoint.filesystem", "_StorageInfo")
@@ -81,8 +82,8 @@ class _StandIn:
 class _StandInUnpickler(pickle.Unpickler):
     """Loads a pickle with stand-ins in place of its objects."""
 
-    def __init__(self, data: bytes) -> None:
-        super().__init__(io.BytesIO(data))
+    def __init__(self, file: BinaryIO) -> None:
+        super().__init__(file)
         self._classes: dict[tuple[str, str], type[_StandIn]] = {}
 
     def find_class(self, module: str, name: str) -> type[_StandIn]:
@@ -91,6 +92,17 @@ class _StandInUnpickler(pickle.Unpickler):
         if origin not in self._classes:
             self._classes[origin] = type(name, (_StandIn,), {"origin": origin})
         return self._classes[origin]
+
+
+class _SizesUnpickler(_StandInUnpickler):
+    """Runs no Python code for the classes that occur once for each item. Its result cannot be pickled again."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch", "Size"):
+            return len  # any harmless function of one argument
+        if name in ("ChunkStorageMetadata", "MetadataIndex", HYPERPOD_CLASS):
+            return self._classes.setdefault((module, name), type(name, (), {}))
+        return super().find_class(module, name)
 
 
 _PurePickler: Any = pickle._Pickler  # pickle.Pickler insists on importing each class
@@ -115,27 +127,33 @@ def is_metadata(head: bytes) -> bool:
     return head.startswith(pickle.PROTO) and _DCP_MODULE in head[:HEAD_BYTES]
 
 
-def read_file(path: Path) -> Any:
-    """Parses a file of metadata. Raises ValueError if it is damaged or too large, and OSError."""
+def has_end(path: Path) -> bool:
+    """Returns whether a file ends like a pickle. Raises OSError."""
+    with path.open("rb") as file:
+        file.seek(-1, os.SEEK_END)
+        return file.read() == pickle.STOP
+
+
+def read_file(path: Path, unpickler: type[_StandInUnpickler] = _StandInUnpickler) -> Any:
+    """Parses a file of metadata into stand-ins. Raises ValueError if it is damaged or too large, and OSError."""
     if path.stat().st_size > MAX_BYTES:
         raise ValueError(f"not the metadata of a checkpoint: larger than {MAX_BYTES >> 30} GiB")
-    return read(path.read_bytes())
+    with path.open("rb", buffering=1 << 20) as file:
+        try:
+            return unpickler(file).load()
+        except OSError:
+            raise
+        except Exception as error:  # a damaged pickle can raise nearly anything
+            raise ValueError(f"not the metadata of a checkpoint: {error}") from None
 
 
-def read(data: bytes) -> Any:
-    """Parses metadata into stand-ins. Raises ValueError if it is damaged."""
-    try:
-        return _StandInUnpickler(data).load()
-    except (
-        pickle.UnpicklingError,
-        EOFError,
-        AttributeError,
-        IndexError,
-        KeyError,
-        TypeError,
-        ValueError,
-    ) as error:
-        raise ValueError(f"not the metadata of a checkpoint: {error}") from None
+def read_sizes(path: Path) -> dict[int, int]:
+    """Returns the minimum size of each shard that the metadata refer to, by rank. Raises ValueError, OSError."""
+    sizes: dict[int, int] = {}
+    for info in _storage_data(read_file(path, _SizesUnpickler)).values():
+        rank, offset, length = _location(info)
+        sizes[rank] = max(sizes.get(rank, 0), offset + length)
+    return sizes
 
 
 def locations(metadata: Any) -> list[ItemLocation]:
@@ -161,10 +179,17 @@ def as_plain(metadata: Any, file_of: Callable[[int], str]) -> bytes:
 
 
 def _location(info: Any) -> ItemLocation:
-    state = getattr(info, "state", None)
-    if type(info).__name__ != HYPERPOD_CLASS or not isinstance(state, dict):
-        raise ValueError("not the metadata of a HyperPod checkpoint")
-    return ItemLocation(*(int(state[field]) for field in ItemLocation._fields))
+    state = info.state if isinstance(info, _StandIn) else getattr(info, "__dict__", None)
+    if type(info).__name__ == HYPERPOD_CLASS and isinstance(state, dict):
+        rank, offset, length = state.get("rank"), state.get("offset"), state.get("length")
+        if (
+            type(rank) is int
+            and type(offset) is int
+            and type(length) is int
+            and 0 <= rank | offset | length < 1 << 59  # each of them; a path takes 18 digits
+        ):
+            return ItemLocation(rank, offset, length)
+    raise ValueError("not the metadata of a HyperPod checkpoint")
 
 
 def _storage_data(metadata: Any) -> dict[Any, Any]:

@@ -29,6 +29,7 @@ import xxhash
 
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
+from mount.gateway.retention import StepRetention
 from mount.gateway.shards import BadName, NamespaceSettings, Shards, write_all
 
 log = logging.getLogger("ckptfs.gateway")
@@ -67,11 +68,16 @@ class Gateway(ThreadingHTTPServer):
 
     def __init__(self, address: tuple[str, int], shards: Shards, *, may_reset: bool) -> None:
         self.shards = shards
+        self.retention = StepRetention(shards)
         self.may_reset = may_reset
         self._connection_slots = threading.Semaphore(CONNECTIONS)
         if ":" in address[0]:
             self.address_family = socket.AF_INET6
         super().__init__(address, Handler)
+
+    def server_close(self) -> None:
+        super().server_close()
+        self.retention.close()
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """Starts a thread for a connection; refuses it if there are too many."""
@@ -213,7 +219,7 @@ class Handler(BaseHTTPRequestHandler):
     # checkpoints
 
     def _get_latest(self, name: str) -> None:
-        steps = list(self.server.shards.complete_steps(name))[: self._query("limit", 5)]
+        steps = self.server.shards.latest(name, self._query("limit", 5))
         if not steps:
             raise HttpError(HTTPStatus.NOT_FOUND, f"namespace {name!r} has no complete checkpoint")
         self._reply(msgspec.json.encode(steps))
@@ -235,11 +241,9 @@ class Handler(BaseHTTPRequestHandler):
                 why = f"{name}, rank {rank}, step {step}: the data does not match its checksum; send it again"
                 raise HttpError(HTTPStatus.BAD_REQUEST, why)
         if is_metadata:  # saved last, so the step is complete
+            shards.record_sizes(name, step, int(rank), path)  # a job of N ranks saves it as rank N
             shards.finish_step(name, step)
-            try:
-                shards.drop_old_steps(name)
-            except (CkptfsError, OSError) as error:  # the save itself has succeeded
-                log.error("%s: cannot delete old steps: %s", name, error)
+            self.server.retention.apply(name)
         self._reply()
 
     def _expected_checksum(self) -> bytes:

@@ -3,7 +3,8 @@
     NAMESPACE/namespace.json                        number of ranks, and of steps to keep
     NAMESPACE/rank_R/step_N/checkpoint.pt           shard of rank R in step N
     NAMESPACE/rank_0/step_N/metadata.metadata       location of each tensor; saved last
-    NAMESPACE/rank_0/.tmp-step_N/                   both files of rank 0 until the metadata are saved
+    NAMESPACE/rank_0/step_N/sizes.json              the shards that the step needs (mount.gateway.shard_sizes)
+    NAMESPACE/rank_0/.tmp-step_N/                   the files of rank 0 until the metadata are saved
 
 Amazon's client uses the same names in S3, so it finds the files that ckptfs has uploaded.
 
@@ -14,30 +15,37 @@ Invariants:
   rank has a directory, and fails if that step has no metadata.
 - If a step is saved again, rank_0/step_N is deleted before the first shard is replaced. So a step never consists of
   shards from two saves.
-- An old step is deleted only after a newer one is complete.
+- An old step is deleted only after a newer one is complete. Files that a later save writes meanwhile stay.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import functools
+import itertools
 import os
 import re
 import shutil
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
 
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
+from mount.gateway.shard_sizes import RECORD, SizesRecord, sizes_of
 
 SHARD, METADATA, SETTINGS = "checkpoint.pt", "metadata.metadata", "namespace.json"
 TEMPORARY = ".tmp-"
 ABANDONED_S = 600.0  # the client gives up after 60 s
+MAX_PARSED_BYTES = 8 << 20  # a save does not wait for the parse of larger metadata
+MAX_RANKS = 1 << 17
+MAX_CHECKED = 256  # shards, after which a search for the latest steps ends with the complete steps that it has
+CHECKS_AT_ONCE = 16
 _NUMBER = re.compile(r"0|[1-9]\d{0,17}")
 _STEP = re.compile(r"step_(0|[1-9]\d{0,17})")
 _LOST = b"lost"  # value of user.ckptfs.state: no live node has the file
@@ -59,6 +67,8 @@ class Shards:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self._lock = threading.Lock()
+        self._searches: dict[object, Future[list[int]]] = {}
 
     # namespaces
 
@@ -111,6 +121,31 @@ class Shards:
             return shard
         return shard.parent.with_name(f"{TEMPORARY}{shard.parent.name}") / SHARD
 
+    def record_sizes(self, name: str, step: str, ranks: int, metadata: Path) -> None:
+        """Records the shards of a step beside its *metadata*, which a job of *ranks* has just saved."""
+        record = metadata.with_name(RECORD)
+        record.unlink(missing_ok=True)
+        size = metadata.stat().st_size
+        is_large = size > MAX_PARSED_BYTES and dcp_metadata.has_end(metadata)
+        if is_large and self._has_ranks(name, step, ranks):
+            # Each rank saves a shard before the metadata are saved, and a shard has its name only when it is whole.
+            sizes = dict.fromkeys(range(ranks), 0)
+        else:
+            try:
+                sizes = sizes_of(metadata)
+            except ValueError:
+                return  # the step is never complete
+        with self.writing(record) as fd:
+            write_all(fd, msgspec.json.encode(SizesRecord(size, sizes)))
+
+    def _has_ranks(self, name: str, step: str, ranks: int) -> bool:
+        """Returns whether the shards of a step end at *ranks*. The client's world_size may be wrong."""
+        return (
+            0 < ranks <= MAX_RANKS
+            and self.path(name, str(ranks - 1), step).exists()
+            and not self.path(name, str(ranks), step).exists()
+        )
+
     def finish_step(self, name: str, step: str) -> None:
         """Gives the files of rank 0 their final names."""
         with contextlib.suppress(FileNotFoundError):  # if only the metadata were sent again
@@ -128,9 +163,11 @@ class Shards:
         *outdated*: the metadata of an earlier save. They are deleted before the rename, with their directory.
         """
         missing = [each for each in path.parents if not each.exists()]
-        path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_name(f"{TEMPORARY}{uuid.uuid4().hex}")
-        fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+        try:
+            fd = _create(temporary)
+        except FileNotFoundError:  # the retention has just removed the empty directory
+            fd = _create(temporary)
         try:
             try:
                 yield fd
@@ -171,24 +208,53 @@ class Shards:
 
     def complete_steps(self, name: str) -> Iterator[int]:
         """Returns the complete steps of a namespace, highest number first."""
-        first = self._directory(name) / "rank_0"
-        found = [int(match[1]) for path in _entries(first) if (match := _STEP.fullmatch(path.name))]
-        return (step for step in sorted(found, reverse=True) if self.is_complete(name, str(step)))
+        return (step for step in self._saved_ns(name) if self.is_complete(name, str(step)))
+
+    def latest(self, name: str, limit: int) -> list[int]:
+        """Returns up to *limit* of `complete_steps`. Ranks that ask at once, and see the same saves, share a search."""
+        key = name, limit, *self._saved_ns(name).items()
+        own: Future[list[int]] = Future()
+        with self._lock:
+            search = self._searches.setdefault(key, own)
+        if search is own:
+            try:
+                own.set_result(self._search(name, limit))
+            except BaseException as error:
+                own.set_exception(error)
+            with self._lock:
+                del self._searches[key]
+        return search.result()
+
+    def _search(self, name: str, limit: int) -> list[int]:
+        """Lists fewer steps of a large job: the client loads only the first, and each further one takes as long."""
+        steps, checked = [], 0
+        for step in itertools.islice(self.complete_steps(name), limit):
+            steps.append(step)
+            with contextlib.suppress(OSError, ValueError):  # deleted meanwhile
+                checked += len(sizes_of(self.metadata_path(name, str(step))))
+            if checked >= MAX_CHECKED:
+                break
+        return steps
+
+    def _saved_ns(self, name: str) -> dict[int, int]:
+        """Returns the time of each step that has metadata, highest number first."""
+        saved_ns = {}
+        for path in _entries(self._directory(name) / "rank_0"):
+            if match := _STEP.fullmatch(path.name):
+                with contextlib.suppress(OSError):
+                    saved_ns[int(match[1])] = (path / METADATA).stat().st_mtime_ns
+        return dict(sorted(saved_ns.items(), reverse=True))
 
     def is_complete(self, name: str, step: str) -> bool:
         """Returns whether all files exist that loading this step needs."""
         try:
-            sizes = self._sizes(name, step)
-            return all(
-                _is_available(self.path(name, str(rank), step), size)
-                for rank, size in sizes.items()
+            sizes = sizes_of(self.metadata_path(name, step))
+            files = {f"rank_{rank}/step_{step}/{SHARD}": size for rank, size in sizes.items()}
+            return _are_available(
+                self._directory(name), {f"rank_0/step_{step}/{METADATA}": 0} | files
             )
         except (OSError, ValueError):
             return False
-
-    def _sizes(self, name: str, step: str) -> dict[int, int]:
-        metadata = self.metadata_path(name, step)
-        return _sizes_in(metadata, metadata.stat().st_mtime_ns)
 
     def find(self, name: str, rank: str, step: str, *, is_first: bool) -> Path:
         """Returns the file that a client means by *rank*.
@@ -198,7 +264,7 @@ class Shards:
         """
         shard = self.path(name, rank, step)
         try:
-            sizes = self._sizes(name, step)
+            sizes = sizes_of(self.metadata_path(name, step))
         except (OSError, ValueError):
             unfinished = self.unfinished_path(name, rank, step)
             return unfinished if unfinished.exists() else shard
@@ -211,26 +277,30 @@ class Shards:
         Compares times, not numbers: a new run can count from 0 again.
         """
         settings = self.namespace(name) or NamespaceSettings()
-        complete_ns = sorted(
-            self.metadata_path(name, str(step)).stat().st_mtime_ns
-            for step in self.complete_steps(name)
-        )
-        kept_ns = complete_ns[-max(1, settings.steps_to_retain_per_rank) :]
+        newest_first = sorted(self._saved_ns(name).items(), key=lambda saved: -saved[1])
+        complete_ns = (at_ns for step, at_ns in newest_first if self.is_complete(name, str(step)))
+        kept_ns = sorted(itertools.islice(complete_ns, max(1, settings.steps_to_retain_per_rank)))
         written_ns: dict[int, int] = {}
         for path in self._directory(name).glob("rank_*/*step_*/*"):
             if match := _STEP.fullmatch(path.parent.name.removeprefix(TEMPORARY)):
                 step = int(match[1])
-                written_ns[step] = max(written_ns.get(step, 0), path.stat().st_mtime_ns)
+                with contextlib.suppress(FileNotFoundError):  # the next save has renamed it
+                    written_ns[step] = max(written_ns.get(step, 0), path.stat().st_mtime_ns)
         for step, last_ns in written_ns.items():
             if kept_ns and last_ns < kept_ns[0]:
-                self._delete_step(name, step)
+                self._delete_step(name, step, kept_ns[0])
 
-    def _delete_step(self, name: str, step: int) -> None:
+    def _delete_step(self, name: str, step: int, before_ns: int) -> None:
+        """Deletes the files of a step that are older than *before_ns*. The job may be saving that step again."""
         # first, so that the step is not listed while it is deleted
-        self.metadata_path(name, str(step)).unlink(missing_ok=True)
+        _delete_older(self.metadata_path(name, str(step)), before_ns)
         for rank in _entries(self._directory(name)):
-            for directory in (f"step_{step}", f"{TEMPORARY}step_{step}"):
-                shutil.rmtree(rank / directory, ignore_errors=True)
+            for directory in _entries(rank):
+                if directory.name.removeprefix(TEMPORARY) == f"step_{step}":
+                    with contextlib.suppress(OSError):  # such as: not empty
+                        for path in _entries(directory):
+                            _delete_older(path, before_ns)
+                        directory.rmdir()
             with contextlib.suppress(OSError):
                 rank.rmdir()  # empty if only an earlier run had this rank
 
@@ -242,6 +312,11 @@ class Shards:
         return self.root / name
 
 
+def _create(path: Path) -> int:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+
+
 def _entries(directory: Path) -> list[Path]:
     try:
         return list(directory.iterdir())
@@ -249,24 +324,38 @@ def _entries(directory: Path) -> list[Path]:
         return []
 
 
-@functools.lru_cache(maxsize=64)
-def _sizes_in(metadata: Path, mtime_ns: int) -> dict[int, int]:
-    """Returns the minimum size of each rank's shard. *mtime_ns* is only a cache key. Raises ValueError, OSError."""
-    sizes: dict[int, int] = {}
-    for item in dcp_metadata.locations(dcp_metadata.read_file(metadata)):
-        sizes[item.rank] = max(sizes.get(item.rank, 0), item.offset + item.length)
-    return sizes
+def _delete_older(path: Path, before_ns: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        if path.stat().st_mtime_ns < before_ns:
+            path.unlink()
 
 
-def _is_available(path: Path, size: int) -> bool:
-    if path.stat().st_size < size:
-        return False
+def _are_available(directory: Path, files: dict[str, int]) -> bool:
+    """Returns whether *files* below a directory have their minimum sizes, and are not lost. Raises OSError.
+
+    In a cluster, each name of a path costs a request to etcd. So the paths are relative, and the requests overlap.
+    """
+    with contextlib.ExitStack() as stack:
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        stack.callback(os.close, fd)
+        os.listdir(fd)  # ckptfs reads the directories of all ranks in one request
+        threads = ThreadPoolExecutor(CHECKS_AT_ONCE)
+        stack.callback(threads.shutdown, cancel_futures=True)
+        return all(threads.map(_is_available, itertools.repeat(fd), files, files.values()))
+
+
+def _is_available(directory_fd: int, path: str, size: int) -> bool:
+    fd = os.open(path, os.O_PATH, dir_fd=directory_fd)  # an open for reading would fetch the file
     try:
-        return os.getxattr(path, "user.ckptfs.state") != _LOST
+        if size and os.fstat(fd).st_size < size:
+            return False
+        return os.getxattr(f"/proc/self/fd/{fd}", "user.ckptfs.state") != _LOST
     except OSError as error:
         if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):
             return True
         raise
+    finally:
+        os.close(fd)
 
 
 def export(shards: Shards, name: str, step: str, destination: Path) -> None:
@@ -275,13 +364,17 @@ def export(shards: Shards, name: str, step: str, destination: Path) -> None:
         found = ", ".join(map(str, shards.complete_steps(name))) or "none"
         raise CkptfsError(f"{shards.root / name}: no complete step {step}; complete steps: {found}")
     try:
+        metadata = dcp_metadata.read_file(shards.metadata_path(name, step))
+        ranks = {item.rank for item in dcp_metadata.locations(metadata)}
+    except ValueError as error:
+        raise CkptfsError(f"{shards.metadata_path(name, step)}: {error}") from None
+    try:
         destination.mkdir(parents=True)
     except FileExistsError:
         raise CkptfsError(f"{destination} exists; choose another destination") from None
-    metadata = dcp_metadata.read_file(shards.metadata_path(name, step))
     file_of: Callable[[int], str] = "__{}_0.distcp".format
     try:
-        for rank in {item.rank for item in dcp_metadata.locations(metadata)}:
+        for rank in ranks:
             os.link(shards.path(name, str(rank), step), destination / file_of(rank))
         with shards.writing(destination / ".metadata") as fd:
             write_all(fd, dcp_metadata.as_plain(metadata, file_of))

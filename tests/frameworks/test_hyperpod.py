@@ -54,6 +54,7 @@ def test_save_and_load_with_other_numbers_of_ranks(has_torch: None, mnt_obj: Mou
     with gateway(mnt_obj) as env:
         actions = ("save=10", "save=20", "save=30", "save=40", "latest=40", "load=20")
         lib.ranks("hyperpod", 2, "run", *actions, env=env)
+        wait_until(lambda: not list(run.glob("rank_*/step_10")), "the retention")
         steps = {path.name for path in run.glob("rank_*/*")}
         # the client requests that three steps are retained
         assert steps == {"step_20", "step_30", "step_40"}

@@ -20,7 +20,7 @@ from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.hyperpod import Gateway, _checksum
 from mount.gateway.shards import Shards
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 DATA = bytes(range(256)) * 9000  # more than one buffer
 SHARD = "/v1/cp/checkpoints/run/0/5"
@@ -143,7 +143,7 @@ def test_metadata_is_not_executed(client: Client, tmp_path: Path) -> None:
     ]
 
 
-def metadata(ranks: int) -> bytes:
+def metadata(ranks: int, **changes: object) -> bytes:
     """Returns the metadata of a checkpoint with 4 bytes from each rank, as Amazon's client writes it."""
 
     def made(module: str, name: str, state: dict[str, object]) -> object:
@@ -154,7 +154,9 @@ def metadata(ranks: int) -> bytes:
 
     locations = {
         rank: made(
-            "storage_info", "_SageMakerStorageInfo", {"rank": rank, "offset": 0, "length": 4}
+            "storage_info",
+            "_SageMakerStorageInfo",
+            {"rank": rank, "offset": 0, "length": 4} | changes,
         )
         for rank in range(ranks)
     }
@@ -173,6 +175,7 @@ def test_retention_deletes_interrupted_saves_too(client: Client, tmp_path: Path)
             client.ask("POST", f"/v1/cp/checkpoints/run/1/{step}", b"data")
             assert client.ask("POST", f"/v1/cp/checkpoints/run/2/{step}", metadata(2))[0] == 200
     assert json.loads(client.ask("GET", "/v1/cp/checkpoints/run/latest")[1]) == [5, 3]
+    wait_until(lambda: not list(tmp_path.glob("run/rank_*/*step_[12]")), "the retention")
     left = {path.name for path in (tmp_path / "run").glob("rank_*/step_*")}
     assert left == {"step_3", "step_5"}
     left = {path.name for path in (tmp_path / "run").glob("rank_*/.tmp-step_*")}
@@ -207,6 +210,7 @@ def test_an_unfinished_step_has_no_directory_of_rank_0(client: Client, tmp_path:
             "step_5",
             "step_5/checkpoint.pt",
             "step_5/metadata.metadata",
+            "step_5/sizes.json",
         ]
 
 
