@@ -30,7 +30,7 @@ import xxhash
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.retention import StepRetention
-from mount.gateway.shards import BadName, NamespaceSettings, Shards, write_all
+from mount.gateway.shards import ABANDONED_S, BadName, NamespaceSettings, Shards, write_all
 
 log = logging.getLogger("ckptfs.gateway")
 
@@ -324,10 +324,20 @@ def _checksum(fd: int, size: int) -> bytes:
     return checksum.digest()
 
 
+def _sweep(shards: Shards) -> None:
+    try:
+        shards.sweep()
+    except OSError as error:
+        log.error("%s: cannot delete incomplete files: %s", shards.root, error)
+
+
 def serve(directory: Path, address: tuple[str, int], *, may_reset: bool) -> None:
     """Serves until the process is terminated. Raises CkptfsError."""
     shards = Shards(directory)
-    shards.sweep()
+    # Not now: on a new node, a walk through all steps takes longer than the first ranks wait.
+    sweeper = threading.Timer(ABANDONED_S, _sweep, [shards])
+    sweeper.daemon = True
+    sweeper.start()
     try:
         gateway = Gateway(address, shards, may_reset=may_reset)
     except OSError as error:

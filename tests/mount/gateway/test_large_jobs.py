@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mount.gateway import dcp_metadata, shards
+from mount.gateway import dcp_metadata, hyperpod, shards
 from mount.gateway.shards import Shards
 from tests.mount.gateway.test_hyperpod import Client, client, metadata  # noqa: F401  (a fixture)
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -190,3 +190,14 @@ def test_slow_retention_spares_a_step_that_is_saved_again(client, tmp_path, monk
     goes_on.set()
     assert has_ended.wait(DEADLINE_S)
     assert [path.read_bytes() for path in tmp_path.glob("run/rank_*/step_2/*")] == [b"new!"]
+
+
+def test_gateway_serves_before_it_sweeps(tmp_path: Path, monkeypatch) -> None:
+    abandoned, is_serving, sweep = tmp_path / ".tmp-1", threading.Event(), Shards.sweep
+    abandoned.touch()
+    os.utime(abandoned, (1, 1))
+    monkeypatch.setattr(hyperpod, "ABANDONED_S", 0)
+    monkeypatch.setattr(Shards, "sweep", lambda self: is_serving.wait(DEADLINE_S) and sweep(self))
+    monkeypatch.setattr(hyperpod.Gateway, "serve_forever", lambda _: is_serving.set())
+    hyperpod.serve(tmp_path, ("127.0.0.1", 0), may_reset=False)
+    wait_until(lambda: not abandoned.exists(), "the sweep")
