@@ -246,7 +246,7 @@ def mount(
         else:
             say(f"{mountpoint}: the settings are valid; nothing was mounted")
         return
-    if enrolment is not None:
+    if enrolment is not None and lifecycle.find_kept(mountpoint, given.settings.name) is None:
         lifecycle.prepare_mountpoint(mountpoint, nonempty)
     with ProgressBar("mounting", quiet=as_json or foreground) as bar:
         tell = _WaitReport(bar.show_step, foreground=foreground, quiet=as_json).tell

@@ -167,7 +167,8 @@ class DeviceStore:
         """Without a supervisor: closes a device that no volume uses, and refuses requests after the time limit."""
         if self._device_fd is None or self._supervisor is not None:
             return
-        if not self._is_used():
+        # A node whose cluster has lost the store sets its files aside, and no daemon can continue that mount.
+        if not self._is_used() or self._run.mountpoint() != self._mountpoint:
             self._drop_device()
         elif self._is_late and self._refusal is None and not self._run.is_live():
             log.error("no daemon for %.0f s; read the log of the node's ckptfs pod", self._limit_s)

@@ -17,9 +17,12 @@ import pytest
 
 from mount import VERSION
 from mount.csi.volumes import INLINE_KEY, NAMESPACE_KEY, InvalidVolume, parse_volume
+from mount.lifecycle import rename_aside
 from mount.protocol import wire
 from mount.protocol.requests import LsRequest
 from mount.system import mounts
+from mount.system.run_dir import RunDir
+from tests.frameworks.lib import need_command
 from tests.support import harness
 from tests.support.harness import REPO_ROOT, Mount
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -215,6 +218,38 @@ def test_a_job_outlives_daemon_and_plugin(node: Node) -> None:
     rounds = int(progress.read_text().split()[-1])
     node.mount.cli("wait", str(node.mount.path / "team/run"))
     assert (store / "team/run/log").read_bytes() == b"x" * rounds
+
+
+@pytest.mark.mount
+@pytest.mark.services
+def test_a_node_with_its_own_etcd_continues_its_mount(node: Node) -> None:
+    need_command("etcd")
+    store = node.mount.base / "store"
+    store.mkdir()
+    options = ("--durable", str(store), "--cluster", "auto", "--listen", "127.0.0.1", "--port", "0")
+    options += ("--state-dir", str(node.mount.base / "state"))
+    node.start_plugin()
+    node.start_daemon(*options)
+    volume = node.publish("volume")
+    (volume / "model").write_text("weights")
+    node.daemon.terminate()
+    assert node.daemon.wait(DEADLINE_S) == 0
+    node.start_daemon(*options)
+    assert (volume / "model").read_text() == "weights"
+
+
+@pytest.mark.mount
+def test_a_mount_whose_files_were_set_aside_ends(node: Node) -> None:
+    """That happens when its cluster has lost the store. The next daemon must not wait for the old mount."""
+    node.start_plugin()
+    node.start_daemon()
+    volume = node.publish("volume")
+    node.daemon.kill()
+    node.daemon.wait(DEADLINE_S)
+    rename_aside(RunDir(node.mount.name, node.mount.run_dir))
+    node.start_daemon()
+    assert mounts.is_dead(str(volume))
+    (node.publish("new") / "model").write_text("weights")
 
 
 @pytest.mark.long
