@@ -1,4 +1,4 @@
-"""A fake Kubernetes API server with CertificateSigningRequests and service account tokens."""
+"""A fake Kubernetes API server with CertificateSigningRequests, one node, and service account tokens."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ class ApiServer:
 
     def __init__(self, directory: Path) -> None:
         self.requests: dict[str, dict[str, Any]] = {}
+        self.node: dict[str, Any] = {"resourceVersion": "1", "annotations": {}}  # its metadata
         self._directory = directory
         self._users: dict[str, dict[str, Any]] = {}
         make_authority(directory, 1)
@@ -46,7 +47,7 @@ class ApiServer:
                 self.end_headers()
                 self.wfile.write(text)
 
-            do_GET = do_POST = do_PUT = answer  # noqa: N815
+            do_GET = do_POST = do_PUT = do_PATCH = answer  # noqa: N815
 
             def log_message(self, *_: Any) -> None:
                 pass
@@ -74,6 +75,13 @@ class ApiServer:
     def _answer(
         self, method: str, path: str, body: dict[str, Any] | None, user: dict[str, Any]
     ) -> dict[str, Any]:
+        if path.startswith("/api/v1/nodes/"):
+            if body is not None:
+                merged = self.node["annotations"] | body["metadata"]["annotations"]
+                self.node["annotations"] = {
+                    key: merged[key] for key in merged if merged[key] is not None
+                }
+            return {"metadata": self.node}
         name, _, part = urlsplit(path).path.removeprefix(GROUP).strip("/").partition("/")
         if body is not None:
             kubernetes_validate.validate(body, "1.34", strict=True)
