@@ -30,8 +30,8 @@ spec:
         # CkptfsMountGone cannot detect a pod that does not exist. This alert can; it needs kube-state-metrics.
         - alert: CkptfsPodMissing
           expr: >-
-            kube_daemonset_status_desired_number_scheduled{namespace="ckptfs", daemonset="ckptfs"}
-            - kube_daemonset_status_number_ready{namespace="ckptfs", daemonset="ckptfs"} > 0
+            kube_daemonset_status_desired_number_scheduled{namespace="ckptfs", daemonset=~"ckptfs(-group-.*)?"}
+            - kube_daemonset_status_number_ready{namespace="ckptfs", daemonset=~"ckptfs(-group-.*)?"} > 0
           for: 10m
           labels: {severity: critical}
           annotations:

@@ -22,6 +22,14 @@ def documents(path: Path) -> dict[str, dict[str, Any]]:
     return {each["kind"]: each for each in yaml.safe_load_all(path.read_text()) if each}
 
 
+def tolerates(pod: Mapping[str, Any], key: str, effect: str) -> bool:
+    """Returns whether a pod's spec tolerates a taint without a value."""
+    return any(
+        toleration.get("key", key) == key and toleration.get("effect", effect) == effect
+        for toleration in pod.get("tolerations", ())
+    )
+
+
 class Pod:
     """One pod of a workload.
 
@@ -86,8 +94,8 @@ class Pod:
             assert done.returncode == 0, done.stderr
 
     def start(self, log: Path) -> subprocess.Popen[bytes]:
-        """Starts the pod's only container."""
-        (container,) = self.spec["containers"]
+        """Starts the pod's first container."""
+        container = self.spec["containers"][0]
         # without a command, the entry point of the ckptfs image
         command = container.get("command") or ["ckptfs", *container["args"]]
         with log.open("ab") as out:
@@ -101,7 +109,7 @@ class Pod:
 
     def probe(self, kind: str) -> bool:
         """Runs a command probe and returns whether it succeeds."""
-        (container,) = self.spec["containers"]
+        container = self.spec["containers"][0]
         command = self.command(container, container[kind]["exec"]["command"])
         timeout_s = container[kind]["timeoutSeconds"]
         try:

@@ -22,14 +22,16 @@ from tests.frameworks.lib import need_command
 from tests.support.harness import REPO_ROOT
 
 DEPLOY = REPO_ROOT / "examples/deploy"
-KUBERNETES = sorted((DEPLOY / "kubernetes").glob("*.yaml"))
+KUBERNETES = sorted((DEPLOY / "kubernetes").rglob("*.yaml"))
 
 
 def documents(path: Path) -> list[dict[str, Any]]:
     return [each for each in yaml.safe_load_all(path.read_text()) if each]
 
 
-@pytest.mark.parametrize("path", KUBERNETES, ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "path", KUBERNETES, ids=lambda path: path.as_posix().partition("deploy/kubernetes/")[2]
+)
 @pytest.mark.parametrize("version", ["1.30", "1.34", "1.37"])
 def test_manifests_are_valid(path: Path, version: str) -> None:
     import kubernetes_validate
@@ -63,14 +65,15 @@ def test_only_the_signer_has_the_private_key_of_the_ca() -> None:
     assert having == ["signer"]
     affinity = pods["signer"]["affinity"]["nodeAffinity"]
     (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"]
-    (label,) = pods["ckptfs"]["nodeSelector"]
-    assert term["matchExpressions"] == [{"key": label, "operator": "DoesNotExist"}]
+    ((label, value),) = pods["ckptfs"]["nodeSelector"].items()
+    assert term["matchExpressions"] == [{"key": label, "operator": "NotIn", "values": [value]}]
 
 
-def test_daemon_set_is_consistent(tmp_path: Path) -> None:
-    by_kind = {each["kind"]: each for each in documents(DEPLOY / "kubernetes/ckptfs.yaml")}
+@pytest.mark.parametrize("file", ["ckptfs.yaml", "with-etcd/ckptfs.yaml"])
+def test_daemon_set_is_consistent(file: str, tmp_path: Path) -> None:
+    by_kind = {each["kind"]: each for each in documents(DEPLOY / "kubernetes" / file)}
     spec = by_kind["DaemonSet"]["spec"]["template"]["spec"]
-    (container,) = spec["containers"]
+    container = spec["containers"][0]
     assert container["image"] == f"ckptfs:{VERSION}"
     config = tmp_path / "ckptfs.toml"
     config.write_text(by_kind["ConfigMap"]["data"]["ckptfs.toml"])
@@ -88,14 +91,18 @@ def test_daemon_set_is_consistent(tmp_path: Path) -> None:
     assert mountpoint.startswith(mounts["mnt"]["mountPath"] + "/")
     # a file mounted with subPath would not follow changes of the ConfigMap
     assert path == mounts["config"]["mountPath"] + "/ckptfs.toml"
-    assert settings.tls == mounts["tls"]["mountPath"]
     _, port = parse_address("metrics", settings.metrics, METRICS_PORT, METRICS_FORM)
     assert port == container["ports"][0]["containerPort"]
-    etcd = {each["kind"]: each for each in documents(DEPLOY / "kubernetes/etcd.yaml")}
-    service, members = etcd["Service"]["metadata"], etcd["StatefulSet"]["spec"]["replicas"]
-    domain = f"{service['name']}.{service['namespace']}.svc"
-    for number in range(members):
-        assert f"etcd-{number}.{domain}:2379" in settings.cluster
+    if file == "ckptfs.yaml":
+        assert settings.cluster == "auto"
+        assert settings.state_dir.startswith(mounts["state"]["mountPath"] + "/")
+    else:
+        assert settings.tls == mounts["tls"]["mountPath"]
+        etcd = {each["kind"]: each for each in documents(DEPLOY / "kubernetes/with-etcd/etcd.yaml")}
+        service, members = etcd["Service"]["metadata"], etcd["StatefulSet"]["spec"]["replicas"]
+        domain = f"{service['name']}.{service['namespace']}.svc"
+        for number in range(members):
+            assert f"etcd-{number}.{domain}:2379" in settings.cluster
     volume, claim = documents(DEPLOY / "kubernetes/volume.yaml")
     (consumer,) = documents(DEPLOY / "kubernetes/consumer.yaml")
     assert consumer["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] == "ckptfs"
@@ -118,7 +125,7 @@ def test_pods_listen_in_the_family_of_their_node(
     (tmp_path / "ckptfs").chmod(0o755)
 
     def start(manifest: dict[str, Any], **more: str) -> list[str]:
-        (container,) = manifest["spec"]["template"]["spec"]["containers"]
+        container = manifest["spec"]["template"]["spec"]["containers"][0]
         env = {
             each["name"]: address if each["name"].endswith("_IP") else "2048"
             for each in container["env"]
@@ -133,7 +140,10 @@ def test_pods_listen_in_the_family_of_their_node(
     settings = load_all(
         config, {}, environ=dict(line.split("=", 1) for line in lines if "=" in line)
     ).settings
-    assert parse_address("", settings.listen, 0, "") == (address, 9470)
+    assert parse_address("", settings.listen, 0, "") == (address, 0)  # the node has four ports
+    with_etcd = documents(DEPLOY / "kubernetes/with-etcd/ckptfs.yaml")[-1]
+    (listen,) = (line for line in start(with_etcd) if line.startswith("CKPTFS_LISTEN="))
+    assert parse_address("", listen.partition("=")[2], 0, "") == (address, 9470)
     assert parse_address("", settings.metrics, 0, "") == (any_address, 9469)
     assert "CKPTFS_LISTEN=own" in start(by_kind["DaemonSet"], CKPTFS_LISTEN="own")
     gateway = documents(DEPLOY / "kubernetes/hyperpod.yaml")[-1]

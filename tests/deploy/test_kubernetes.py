@@ -1,7 +1,8 @@
-"""Runs the Kubernetes manifests: three etcd members, the daemon of one node, and replaced pods."""
+"""Checks the rendered chart, and runs it: three etcd members, the daemon of one node, and replaced pods."""
 
 from __future__ import annotations
 
+import ast
 import ctypes
 import os
 import signal
@@ -10,18 +11,18 @@ import sys
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from mount.cli.cluster import make_authority
+from mount.csi.kube_node import HOLDS, OWN_HOLDS
 from tests.cluster.network.net import Net, why_not
 from tests.deploy.api_server import ApiServer
-from tests.deploy.pods import Pod, documents
+from tests.deploy.pods import Pod, documents, tolerates
 from tests.frameworks.lib import need_command
 from tests.support.harness import REPO_ROOT, Mount
 from tests.support.waiting import DEADLINE_S, wait_until
-
-pytestmark = [pytest.mark.mount, pytest.mark.services]
 
 MANIFESTS = REPO_ROOT / "examples/deploy/kubernetes"
 MS_BIND, MS_SHARED, MS_REC = 4096, 1 << 20, 16384
@@ -63,7 +64,7 @@ class Kubernetes:
         return path
 
     def start_signer(self) -> None:
-        workload = documents(MANIFESTS / "certificates.yaml")["Deployment"]
+        workload = documents(MANIFESTS / "with-etcd/certificates.yaml")["Deployment"]
         volumes = {
             "api": self.api.volume("signer", "signer-0", "node-0"),
             "authority": self.base / "authority",
@@ -82,7 +83,7 @@ class Kubernetes:
         )
 
     def start_etcd(self) -> None:
-        workload = documents(MANIFESTS / "etcd.yaml")["StatefulSet"]
+        workload = documents(MANIFESTS / "with-etcd/etcd.yaml")["StatefulSet"]
         for number, name in enumerate("xyz"):
             volumes = {
                 "api": self.api.volume("etcd", f"etcd-{number}", f"node-{name}"),
@@ -105,7 +106,7 @@ class Kubernetes:
 
     def node(self) -> Pod:
         """Returns the daemon's pod, ready to start."""
-        objects = documents(MANIFESTS / "ckptfs.yaml")
+        objects = documents(MANIFESTS / "with-etcd/ckptfs.yaml")
         (self.base / "tier").mkdir(exist_ok=True)
         config = self._volume("config") / "ckptfs.toml"
         volumes = {
@@ -114,6 +115,7 @@ class Kubernetes:
             "config": config.parent,
             "mnt": self.mount.path,
             "run": self.mount.run_dir,
+            "facts": self._volume("facts"),
             "fuse": Path("/dev/fuse"),
         }
         names = {"s3://my-bucket/run-7": f"file://{self.base}/tier"}
@@ -124,7 +126,7 @@ class Kubernetes:
         }
         prefix = (*self.net.prefix("n"), *CONTAINER, *self.with_hosts)
         pod = Pod(objects["DaemonSet"], volumes, names, facts, self.env, prefix)
-        (container,) = pod.spec["containers"]
+        container = pod.spec["containers"][0]
         (text,) = pod.command(container, [objects["ConfigMap"]["data"]["ckptfs.toml"]])
         config.write_text(text)
         return pod
@@ -176,6 +178,8 @@ def kubernetes(_nothing_left: None) -> Iterator[Kubernetes]:
 
 
 @pytest.mark.long
+@pytest.mark.mount
+@pytest.mark.services
 def test_a_replacement_pod_finds_the_arena(kubernetes: Kubernetes) -> None:
     kubernetes.start_signer()
     refused = kubernetes.request_certificate("default")
@@ -210,3 +214,58 @@ def test_a_replacement_pod_finds_the_arena(kubernetes: Kubernetes) -> None:
     with pytest.raises(PermissionError):
         (files / "g").write_text("g")
     assert (kubernetes.base / "tier/f").stat().st_size == 5_000_000
+
+
+def pod_of(name: str) -> dict[str, Any]:
+    objects = documents(MANIFESTS / name)
+    (kind,) = {"DaemonSet", "Deployment", "StatefulSet"} & objects.keys()
+    return dict(objects[kind]["spec"]["template"]["spec"])
+
+
+def test_no_pod_of_the_chart_preempts() -> None:
+    priority = documents(MANIFESTS / "ckptfs.yaml")["PriorityClass"]
+    assert priority["preemptionPolicy"] == "Never"
+    with_etcd = (f"with-etcd/{name}.yaml" for name in ("ckptfs", "etcd", "certificates"))
+    for name in ("ckptfs.yaml", "csi.yaml", *with_etcd):
+        assert pod_of(name)["priorityClassName"] == priority["metadata"]["name"], name
+
+
+@pytest.mark.parametrize("name", ["ckptfs.yaml", "csi.yaml", "hyperpod.yaml"])
+def test_karpenter_awaits_the_pods_of_a_new_installation(name: str) -> None:
+    assert not tolerates(pod_of(name), "karpenter.sh/disrupted", "NoSchedule")
+    # They start on a new node before the job, and stay on a node in trouble.
+    assert tolerates(pod_of(name), "node.kubernetes.io/not-ready", "NoSchedule")
+    assert tolerates(pod_of(name), "nvidia.com/gpu", "NoSchedule")
+    assert tolerates(pod_of(name), "example.org/any", "NoExecute")
+
+
+def test_an_upgraded_daemon_fits_where_that_of_0_8_0_ran() -> None:
+    pod = pod_of("with-etcd/ckptfs.yaml")
+    assert tolerates(pod, "example.org/any", "NoSchedule")
+    requests = [
+        container["resources"] for container in pod["containers"] if "resources" in container
+    ]
+    assert requests == [{"requests": {"cpu": "500m", "memory": "65Gi"}}]
+
+
+def test_the_policy_permits_the_annotations_of_a_hold() -> None:
+    policy = documents(MANIFESTS / "rights.yaml")["ValidatingAdmissionPolicy"]
+    variables = {
+        variable["name"]: variable["expression"] for variable in policy["spec"]["variables"]
+    }
+    assert set(ast.literal_eval(variables["holds"])) == {*HOLDS, OWN_HOLDS}
+
+
+@pytest.mark.parametrize(
+    ("zone", "env", "domain"),
+    [("a", {}, "within=a"), ("", {}, "unset"), ("a", {"CKPTFS_DOMAIN": "rack=1"}, "rack=1")],
+)
+def test_replicas_stay_in_the_zone_of_the_node(
+    zone: str, env: dict[str, str], domain: str, tmp_path: Path
+) -> None:
+    (tmp_path / "zone").write_text(f"{zone}\n")
+    (tmp_path / "ckptfs").write_text('#!/bin/sh\necho "${CKPTFS_DOMAIN-unset}"')
+    (tmp_path / "ckptfs").chmod(0o755)
+    script = pod_of("ckptfs.yaml")["containers"][0]["command"][-1].replace("/facts", str(tmp_path))
+    env = env | {"PATH": f"{tmp_path}:{os.defpath}", "REQUESTED_MIB": "2048"}
+    assert subprocess.check_output(["sh", "-c", script], env=env, text=True) == f"{domain}\n"

@@ -6,6 +6,16 @@ bucket: ""
 role: ""
 # Memory that the daemon requests on each node. 1 GiB of it is for ckptfs itself, the rest for files.
 memory: 65Gi
+# Another `memory` for groups of nodes, by their value of the label `groupLabel`, such as {ml.m5.xlarge: 3Gi}.
+groupMemory: {}
+groupLabel: node.kubernetes.io/instance-type
+# The labels of the nodes that mount. Empty: ckptfs.io/node=true.
+nodeSelector: {}
+# Empty: the usual taints of GPU nodes and of HyperPod, or with etcd.image or etcd.url all taints (templates/_nodes.tpl).
+# Do not tolerate karpenter.sh/disrupted, so that Karpenter waits for the daemon.
+tolerations: []
+# Put replicas into other zones than the writer's. AWS bills that traffic.
+spreadZones: false
 # A directory on each node's local disk, such as /mnt/nvme/ckptfs, for files that memory cannot hold. Empty: no disk.
 disk: ""
 # How much of that disk to use: a size such as 2Ti, or a percentage of its free space. Empty: 80%.
@@ -17,8 +27,10 @@ env: []
 
 # The other nodes consider a node dead after this long. Should be longer than the replacement of its pod takes.
 leaseSeconds: 60
+# Autoscalers leave a node alone until its files are in the bucket, but at most this long after its last save or replica.
+holdSeconds: 1800
 # A daemon that stops has this long to copy files that exist only on its node. When the machine shuts down, the
-# kubelet's shutdownGracePeriodCriticalPods limits this: on EKS 1.34 to 30 s, unless you raise it (docs/kubernetes.md).
+# kubelet's own limit applies too (docs/kubernetes.md).
 stopGraceSeconds: 240
 # While a node has no daemon, file operations wait this long, and then fail with EIO.
 giveUpSeconds: 300
@@ -26,16 +38,17 @@ giveUpSeconds: 300
 updateStrategy: RollingUpdate
 kubeletDir: /var/lib/kubelet
 
+# Without `image` and `url`, the nodes find each other through the bucket, and run etcd themselves.
 etcd:
-  # Required unless `url` is set: a release of etcd, from a registry that you trust.
+  # Runs three pods of this release of etcd, as release 0.8.0 did. An installation that has them must keep this value.
   image: ""
   # Empty: the default StorageClass.
   storageClass: ""
   storage: 20Gi
-  # An etcd of your own (etcds://HOST:PORT,...) instead of three pods. It must use the same certificate authority.
+  # For large clusters: an etcd of your own (etcds://HOST:PORT,...). It must use the same certificate authority.
   url: ""
 
-# Create a certificate authority, unless the Secret ckptfs-authority exists.
+# With etcd.image or etcd.url: create a certificate authority, unless the Secret ckptfs-authority exists.
 createAuthority: true
 # Only for plain manifests. With Helm, pass --create-namespace.
 createNamespace: false

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (3fd6c413d48d). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (2932778011e2). Edit only a copy.
 # The CSI node plugin: mounts volumes for pods, and keeps them working while the node's ckptfs pod is replaced.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -26,7 +26,7 @@ spec:
       labels: {app: ckptfs-csi}
     spec:
       automountServiceAccountToken: false
-      priorityClassName: system-node-critical
+      priorityClassName: ckptfs
       # While the node has no daemon, the plugin stays until one serves, or until --give-up has passed.
       terminationGracePeriodSeconds: 330
       # To see which volumes the sender of a command has mounted.
@@ -34,11 +34,22 @@ spec:
       nodeSelector:
         ckptfs.io/node: "true"
       tolerations:
-        - operator: Exists
+        # Not karpenter.sh/disrupted: Karpenter neither stops nor awaits a pod that tolerates it.
+        - {operator: Exists, effect: NoExecute}
+        - {operator: Exists, key: node.kubernetes.io/not-ready}
+        - {operator: Exists, key: nvidia.com/gpu}
+        - {operator: Exists, key: aws.amazon.com/neuron}
+        - {operator: Exists, key: sagemaker.amazonaws.com/node-health-status}
       containers:
         - name: csi
           image: ckptfs:0.8.0
           command:
+            - sh
+            - -c
+            - |
+              # When the node is short of memory, the kernel kills other pods first.
+              echo -997 2>/dev/null >/proc/self/oom_score_adj
+              exec "$0" "$@"
             - ckptfs
             - csi
             - /mnt/ckptfs/ckpt

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (50d7db358103). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (a548d5b3ab24). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
@@ -53,11 +53,16 @@ spec:
     metadata:
       labels: {app: hyperpod-gateway}
     spec:
+      # As the daemon: a pod on a node without a gateway cannot save.
       nodeSelector:
         ckptfs.io/node: "true"
-      # As the daemon: a pod on a node without a gateway cannot save.
       tolerations:
-        - operator: Exists
+        # Not karpenter.sh/disrupted: Karpenter neither stops nor awaits a pod that tolerates it.
+        - {operator: Exists, effect: NoExecute}
+        - {operator: Exists, key: node.kubernetes.io/not-ready}
+        - {operator: Exists, key: nvidia.com/gpu}
+        - {operator: Exists, key: aws.amazon.com/neuron}
+        - {operator: Exists, key: sagemaker.amazonaws.com/node-health-status}
       automountServiceAccountToken: false
       containers:
         - name: gateway

@@ -17,7 +17,7 @@
 {{- end }}
 {{- $path = clean $path }}
 {{- /* The pod has the directory at the node's path. Other pods mount the first three; the rest it would hide. */}}
-{{- range list "/mnt/ckptfs" "/run/ckptfs" (clean .Values.kubeletDir) "/etc/ckptfs" "/opt/ckptfs" }}
+{{- range list "/mnt/ckptfs" "/run/ckptfs" (clean .Values.kubeletDir) "/etc/ckptfs" "/opt/ckptfs" "/var/lib/ckptfs-node" }}
 {{- if or (hasPrefix (print . "/") (print $path "/")) (hasPrefix (print $path "/") (print . "/")) }}
 {{- fail (printf "disk %q: overlaps %s, which has another use: choose a directory of its own" $path .) }}
 {{- end }}

@@ -1,9 +1,6 @@
-{{- if ne .Release.Namespace "ckptfs" }}
-{{- fail "the names in certificates contain the namespace: install with --namespace ckptfs" }}
-{{- end }}
 {{- $existing := lookup "v1" "Secret" "ckptfs" "ckptfs-authority" }}
 {{- /* Each revision repeats the Secret: Helm 3 cannot roll back to an object that the current revision lacks. */}}
-{{- if or (include "ckptfs.owns" (list . $existing)) (and .Values.createAuthority (not $existing)) }}
+{{- if or (include "ckptfs.owns" (list . $existing)) (and (include "ckptfs.hasEtcd" .) .Values.createAuthority (not $existing)) }}
 apiVersion: v1
 kind: Secret
 metadata:

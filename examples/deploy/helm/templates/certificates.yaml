@@ -1,3 +1,4 @@
+{{- if include "ckptfs.hasEtcd" . -}}
 # The signer, a pod that issues certificates to the pods of etcd and ckptfs. Only this pod has the private key of the
 # certificate authority (the Secret ckptfs-authority, see docs/internals/deployment.md).
 apiVersion: v1
@@ -64,14 +65,13 @@ spec:
       labels: {app: signer}
     spec:
       serviceAccountName: signer
-      priorityClassName: system-cluster-critical
+      priorityClassName: ckptfs
       affinity:
         nodeAffinity:
           # Keeps the private key off the nodes that train. Remove this if you have no other nodes.
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions:
-                  - {key: ckptfs.io/node, operator: DoesNotExist}
+              {{- include "ckptfs.otherNodes" . | nindent 14 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
@@ -103,3 +103,4 @@ spec:
           secret: {secretName: ckptfs-authority, defaultMode: 0440}
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
+{{- end }}

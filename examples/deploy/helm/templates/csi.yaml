@@ -25,19 +25,21 @@ spec:
       labels: {app: ckptfs-csi}
     spec:
       automountServiceAccountToken: false
-      priorityClassName: system-node-critical
+      priorityClassName: ckptfs
       # While the node has no daemon, the plugin stays until one serves, or until --give-up has passed.
       terminationGracePeriodSeconds: {{ add .Values.giveUpSeconds 30 }}
       # To see which volumes the sender of a command has mounted.
       hostPID: true
-      nodeSelector:
-        ckptfs.io/node: "true"
-      tolerations:
-        - operator: Exists
+      {{- include "ckptfs.nodes" . | nindent 6 }}
       containers:
         - name: csi
           image: {{ .Values.image }}
           command:
+            - sh
+            - -c
+            - |
+              {{- include "ckptfs.avoidOomKill" . | nindent 14 }}
+              exec "$0" "$@"
             - ckptfs
             - csi
             - /mnt/ckptfs/ckpt

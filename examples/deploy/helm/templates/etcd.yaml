@@ -1,4 +1,4 @@
-{{- if not .Values.etcd.url -}}
+{{- if and .Values.etcd.image (not .Values.etcd.url) -}}
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1
@@ -51,8 +51,16 @@ spec:
     spec:
       serviceAccountName: etcd
       automountServiceAccountToken: false
-      priorityClassName: system-cluster-critical
+      priorityClassName: ckptfs
       affinity:
+        nodeAffinity:
+          # Off the nodes that train. Not required: a member whose volume only such a node can reach must still start.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range include "ckptfs.otherNodes" . | fromYamlArray }}
+            - weight: 100
+              preference:
+                {{- toYaml . | nindent 16 }}
+            {{- end }}
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -87,7 +95,7 @@ spec:
             - {name: tls, mountPath: /tls}
       containers:
         - name: etcd
-          image: {{ required "set etcd.image to a release of etcd, or etcd.url" .Values.etcd.image }} # a release of etcd, from a registry that you trust
+          image: {{ .Values.etcd.image }} # a release of etcd, from a registry that you trust
           command:
             - etcd
             - --name=$(NAME)

@@ -61,11 +61,8 @@ spec:
     metadata:
       labels: {app: hyperpod-gateway}
     spec:
-      nodeSelector:
-        ckptfs.io/node: "true"
       # As the daemon: a pod on a node without a gateway cannot save.
-      tolerations:
-        - operator: Exists
+      {{- include "ckptfs.nodes" . | nindent 6 }}
       automountServiceAccountToken: false
       containers:
         - name: gateway

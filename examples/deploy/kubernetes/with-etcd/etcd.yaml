@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (eb5ebbfca3b7). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (00d2cbfeb467). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1
@@ -51,8 +51,18 @@ spec:
     spec:
       serviceAccountName: etcd
       automountServiceAccountToken: false
-      priorityClassName: system-cluster-critical
+      priorityClassName: ckptfs
       affinity:
+        nodeAffinity:
+          # Off the nodes that train. Not required: a member whose volume only such a node can reach must still start.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              preference:
+                matchExpressions:
+                - key: ckptfs.io/node
+                  operator: NotIn
+                  values:
+                  - "true"
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (da83b893ee17). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (6cb3ebe70da1). Edit only a copy.
 # The signer, a pod that issues certificates to the pods of etcd and ckptfs. Only this pod has the private key of the
 # certificate authority (the Secret ckptfs-authority, see docs/internals/deployment.md).
 apiVersion: v1
@@ -65,14 +65,17 @@ spec:
       labels: {app: signer}
     spec:
       serviceAccountName: signer
-      priorityClassName: system-cluster-critical
+      priorityClassName: ckptfs
       affinity:
         nodeAffinity:
           # Keeps the private key off the nodes that train. Remove this if you have no other nodes.
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               - matchExpressions:
-                  - {key: ckptfs.io/node, operator: DoesNotExist}
+                - key: ckptfs.io/node
+                  operator: NotIn
+                  values:
+                  - "true"
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
