@@ -9,7 +9,7 @@
 #     ./tests/run.sh --long PART                     one part of the tests that --long adds (docs/CONTRIBUTING.md)
 #     ./tests/run.sh tests/fs/posix -k rename        any arguments of pytest; paths, -k and -m choose from both tiers
 #     ./tests/run.sh --platforms [PART...]           the release; other stores, etcd, Pythons, kernels (docs/internals/limits.md)
-#     ./tests/run.sh --kubernetes                    the Helm chart on three real kubelets (docs/kubernetes.md)
+#     ./tests/run.sh --kubernetes [PART...]          the Helm chart on real kubelets (docs/kubernetes.md)
 #
 # Installs missing system packages, and Python packages into a virtual environment. A second run installs nothing and
 # needs no network. Fails if the tests leave a mount or a process behind.

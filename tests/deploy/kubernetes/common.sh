@@ -3,11 +3,11 @@
 #   KUBE_CACHE  programs and images (written by prepare.sh)
 #   KUBE_STATE  one running cluster; on ext4 or xfs, because containerd puts overlays there
 HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-export KUBE_CACHE=${KUBE_CACHE:?} KUBE_STATE=${KUBE_STATE:?} KUBE_NODES=${KUBE_NODES:-3}
+export KUBE_CACHE=${KUBE_CACHE:?} KUBE_STATE=${KUBE_STATE:?}
 KUBE_CACHE=$(realpath -m "$KUBE_CACHE") KUBE_STATE=$(realpath -m "$KUBE_STATE")
 CONTROL=10.77.0.1 API=10.96.0.1
 CLEAN_ENV=(env -i HOME="$KUBE_STATE" PATH="$KUBE_CACHE/tools/bin:/usr/sbin:/usr/bin" AWS_EC2_METADATA_DISABLED=true
-    KUBE_CACHE="$KUBE_CACHE" KUBE_STATE="$KUBE_STATE" KUBE_NODES="$KUBE_NODES" KUBECONFIG="$KUBE_STATE/pki/admin.conf")
+    KUBE_CACHE="$KUBE_CACHE" KUBE_STATE="$KUBE_STATE" KUBECONFIG="$KUBE_STATE/pki/admin.conf")
 
 wait_for() { # SECONDS COMMAND...
     local until=$((SECONDS + $1))

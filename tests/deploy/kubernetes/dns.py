@@ -1,4 +1,4 @@
-"""DNS for pods of StatefulSets: POD.SERVICE.NAMESPACE.svc.cluster.local. Runs in the pki directory."""
+"""DNS for StatefulSets and Jobs: HOSTNAME.SERVICE.NAMESPACE.svc.cluster.local. Runs in the pki directory."""
 
 import json
 import socket
@@ -15,13 +15,17 @@ TLS.load_cert_chain("admin.pem", "admin.key")
 def pod_address(labels: list[str]) -> str | None:
     if labels[3:] != ["svc", "cluster", "local"]:
         return None
-    url = f"https://{ADDRESS}/api/v1/namespaces/{labels[2]}/pods/{labels[0]}"
+    url = f"https://{ADDRESS}/api/v1/namespaces/{labels[2]}/pods"
     try:
         with urllib.request.urlopen(url, context=TLS, timeout=5) as reply:
-            pod = json.load(reply)
+            pods = json.load(reply)["items"]
     except OSError:
         return None
-    return pod["status"].get("podIP") if pod["spec"].get("subdomain") == labels[1] else None
+    for pod in pods:
+        has_name = [pod["spec"].get("hostname"), pod["spec"].get("subdomain")] == labels[:2]
+        if has_name and pod["status"]["phase"] in ("Pending", "Running"):
+            return pod["status"].get("podIP")
+    return None
 
 
 server = socket.socket(type=socket.SOCK_DGRAM)

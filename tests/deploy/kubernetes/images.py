@@ -1,8 +1,9 @@
-"""Packs the layers in the current directory into images.tar, for `ctr images import`."""
+"""images.py RELEASE: packs the layers in the current directory into images.tar, for `ctr images import`."""
 
 import hashlib
 import json
 import os
+import sys
 import tarfile
 from pathlib import Path
 
@@ -11,6 +12,7 @@ IMAGES = {  # name: layers, entry point
     "localhost/pause:1": (["pause.tar"], ["/pause"]),
     "localhost/ckptfs:1": (["base.tar", "ckptfs.tar"], ["ckptfs"]),
     "localhost/ckptfs:2": (["base.tar", "ckptfs.tar"], ["ckptfs"]),  # for the upgrade
+    "localhost/ckptfs:release": (["base.tar", f"{sys.argv[1]}.tar"], ["ckptfs"]),
     "localhost/etcd:1": (["base.tar", "etcd.tar"], ["etcd"]),
 }
 

@@ -11,19 +11,20 @@ wait_for 30 ip link set eth0 up
 ip link set lo up
 ip addr add "$address/24" dev eth0
 ip route add $API via $CONTROL
-for other in $(seq "$KUBE_NODES"); do
+for other in {1..9}; do
     ((other == n)) || ip route add "10.77.$other.0/24" via "10.77.0.$((10 + other))"
 done
 echo 1 >/proc/sys/net/ipv4/ip_forward # of this network namespace
 
-# Of the machine's files, the node sees only /usr and the cache, both read-only.
+# Of the machine's files, the node sees only /usr, the cache and the Python packages of the tests, all read-only.
 mount --bind "$root" "$root"
 cd "$root"
-mkdir -p usr cache proc sys dev run tmp mnt old var/log etc/{kube,cni/net.d,containerd}
+mkdir -p usr cache packages proc sys dev run tmp mnt old var/log etc/{kube,cni/net.d,containerd}
 ln -s usr/{bin,sbin,lib,lib64} .
 ln -s /run var/run
 mount --bind -o ro /usr usr
 mount --bind -o ro "$KUBE_CACHE" cache
+mount --bind -o ro "$KUBE_CACHE/packages" packages
 mount -t tmpfs -o mode=755 run run
 mount -t tmpfs -o mode=755 dev dev
 cp -a /dev/{null,zero,full,random,urandom,tty,fuse} dev/
@@ -55,6 +56,11 @@ for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/p
     echo "${setting#*=}" >"$file"
     mount --bind -o ro "$file" "proc/sys/${setting%=*}"
 done
+# The node and its containers see the RAM of a training node, so that the chart's default request fits.
+sed "s/^MemTotal:.*/MemTotal: $((128 << 20)) kB/" /proc/meminfo >etc/kube/meminfo
+mount --bind -o ro etc/kube/meminfo proc/meminfo
+ctr oci spec | jq 'del(.process.rlimits) | .mounts += [{destination: "/proc/meminfo", source: "/etc/kube/meminfo",
+    type: "bind", options: ["bind", "ro"]}]' >etc/kube/container.json
 
 cat >etc/cni/net.d/pods.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "isGateway": true,
@@ -68,6 +74,9 @@ sandbox_image = "localhost/pause:1"
 restrict_oom_score_adj = true # never ask for a lower score, which needs CAP_SYS_RESOURCE
 disable_apparmor = true
 cni = {bin_dir = "/usr/lib/cni", conf_dir = "/etc/cni/net.d"}
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+base_runtime_spec = "/etc/kube/container.json"
 END
 cat >etc/kube/kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -96,5 +105,5 @@ export PATH=/usr/sbin:/usr/bin HOME=/
 containerd >/var/log/containerd 2>&1 &
 wait_for 60 ctr version
 ctr -n k8s.io images import /cache/images.tar
-/cache/tools/bin/kubelet --config /etc/kube/kubelet.yaml --kubeconfig "/etc/kube/node-$n.conf" --node-ip "$address" &
+/cache/tools/bin/kubelet --config /etc/kube/kubelet.yaml --kubeconfig "/etc/kube/node-$n.conf" --node-ip "$address" "${@:2}" &
 wait

@@ -23,7 +23,7 @@ from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import free_ports
 from tests.support.waiting import PROGRAM_S, wait_until
 
-RELEASE = "7e34fd0"  # 0.2.0
+RELEASE, PREVIOUS = "7e34fd0", "964da907"  # 0.2.0 and 0.8.0
 AUTHORITY, NAMESPACE = "-n ckptfs secret ckptfs-authority", "namespace aws-hyperpod"
 
 
@@ -104,6 +104,18 @@ def with_an_own_authority(site: Site, old_chart: Path) -> None:
     assert site.get(AUTHORITY) == before
 
 
+def keeps_its_kind_of_etcd(site: Site, old_chart: Path) -> None:
+    """A forgotten value must not delete the etcd of running nodes."""
+    auto = ("--set", "etcd.image=")
+    site.deploy(old_chart, "i:1")
+    assert "cannot change between" in site.deploy(CHART, "i:2", *auto, check=False)
+    site.get("-n ckptfs statefulset etcd")
+    site.run("helm uninstall -n ckptfs ckptfs")
+    site.deploy(CHART, "i:1", *auto, "--set", "hyperpod.enabled=false")
+    site.deploy(CHART, "i:2", *auto, "--set", "hyperpod.enabled=false")
+    assert "cannot change between" in site.deploy(CHART, "i:3", check=False)
+
+
 @contextlib.contextmanager
 def api_server(tools: Path, helm: Path) -> Iterator[Site]:
     """Starts an empty API server on loopback. Without controllers, a used one could not be emptied."""
@@ -142,14 +154,20 @@ def api_server(tools: Path, helm: Path) -> Iterator[Site]:
         yield site
 
 
+def chart_of(commit: str, directory: Path) -> Path:
+    """Unpacks the chart of a release."""
+    archive = subprocess.check_output(["git", "-C", REPO_ROOT, "archive", commit, "examples"])
+    subprocess.run(["tar", "-xC", directory], input=archive, check=True)
+    return directory / "examples/deploy/helm"
+
+
 def main(tools: Path, helms: list[Path]) -> None:
     with tempfile.TemporaryDirectory() as old:
-        command = ["git", "-C", REPO_ROOT, "archive", RELEASE, "examples"]
-        subprocess.run(["tar", "-xC", old], input=subprocess.check_output(command), check=True)
-        cases = (from_the_last_release, on_hyperpod, with_an_own_authority)
+        old_chart = chart_of(RELEASE, Path(old))
+        cases = (from_the_last_release, on_hyperpod, with_an_own_authority, keeps_its_kind_of_etcd)
         for helm, case in itertools.product(helms, cases):
             with api_server(tools, helm) as site:
-                case(site, Path(old, "examples/deploy/helm"))
+                case(site, old_chart)
                 version = site.run("helm version --short").stdout.strip()
                 print(f"Helm {version}: {case.__name__.replace('_', ' ')}: passed", flush=True)
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Starts Kubernetes with KUBE_NODES real kubelets, in namespaces and cgroups of its own. Run prepare.sh once before.
+# Starts Kubernetes in namespaces and cgroups of its own. Run prepare.sh once before.
+# Each line "NUMBER [OPTIONS OF THE KUBELET]" in the pipe KUBE_STATE/new-nodes starts a node, with a number from 1 to 9.
 # The cluster has no route out, no interface to the machine and an empty environment. Killing its first process ends it.
 set -euo pipefail
 source "$(dirname "$0")/common.sh"
@@ -16,4 +17,4 @@ mkdir "$KUBE_STATE" "$KUBE_STATE/log"
 ) </dev/null >"$KUBE_STATE/log/control" 2>&1 &
 wait_for 240 test -e "$KUBE_STATE/ready" -o ! -d "/proc/$!" || true
 [[ -e $KUBE_STATE/ready ]] || { tail "$KUBE_STATE/log/control" >&2; echo "see $KUBE_STATE/log, then run down.sh" >&2; exit 1; }
-echo "$KUBE_NODES nodes ready after $SECONDS s; try: $HERE/in.sh kubectl get nodes"
+echo "the control plane is ready after $SECONDS s; try: $HERE/in.sh kubectl get nodes"
