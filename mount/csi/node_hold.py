@@ -4,7 +4,8 @@
     zone NODE ACCOUNT                  prints the node's zone
 
 Invariants:
-- Only a save or a new replica on this node begins a hold, so the jobs of other nodes do not keep an idle one.
+- A save on this node begins a hold. A replica, or being the elected node, does so only while uploads are late. So the
+  logs of other nodes' jobs do not keep an idle one.
 - A hold ends when the cluster has nothing left to upload, or after the limit. An unknown state does not end it.
 - No hold outlives this process if it is stopped in order: nobody else would release the node.
 """
@@ -28,6 +29,7 @@ from mount.system.run_dir import RunDir
 log = logging.getLogger("ckptfs.hold")
 
 POLL_S = 5.0  # Karpenter checks a node again 15 s after it has chosen it
+LATE_S = 60.0  # a log that is uploaded in time has younger changes
 
 
 class NodeHold:
@@ -35,19 +37,36 @@ class NodeHold:
 
     def __init__(self, limit_s: float, now_s: float) -> None:
         self._limit_s = limit_s
-        self._received: tuple[int, int] | None = None
+        self._saved_bytes: int | None = None
+        self._copied_files = 0
+        self._was_late = False
         # The RAM may have files of an earlier daemon.
         self._until_s: float | None = now_s + limit_s
 
     def is_needed(self, status: Mapping[str, Any] | None, now_s: float) -> bool:
         """*status*: that of `ckptfs top`, or None if the daemon does not answer."""
         if status is not None:
-            received = status["activity"]["saved_bytes"], status["cluster"]["copied_files"]
-            if received != self._received:
+            saved_bytes, cluster, durable = (
+                status["activity"]["saved_bytes"],
+                status["cluster"],
+                status["durable"],
+            )
+            is_late = (durable["oldest_age_s"] or 0) >= LATE_S and durable["pending_objects"] > 0
+            is_stored = durable["is_known"] and not durable["pending_objects"]
+            # The job's last act may be a rename, which no node counts as a save.
+            is_uploader = cluster["is_publishing_node"] and not self._was_late
+            has_copied = cluster["copied_files"] != self._copied_files
+            if saved_bytes != self._saved_bytes or (is_late and (is_uploader or has_copied)):
                 # The elected node may not know of this file yet, so only the next status counts.
-                self._received, self._until_s = received, now_s + self._limit_s
-            elif status["durable"]["is_known"] and not status["durable"]["pending_objects"]:
+                self._until_s = now_s + self._limit_s
+            elif is_stored:
                 self._until_s = None
+            if is_late or is_stored:
+                self._copied_files = cluster["copied_files"]
+            self._saved_bytes, self._was_late = (
+                saved_bytes,
+                is_late and cluster["is_publishing_node"],
+            )
         if self._until_s is not None and now_s >= self._until_s:
             log.warning(
                 "uploads have not ended within %.0f s, and an autoscaler may now remove this node; "

@@ -61,8 +61,8 @@ class UnstoredLog:
         def importance(key: str) -> tuple[bool, int]:
             return kind_of(key, files[key].size) in OF_SAVE, files[key].mtime_ns
 
-        first = heapq.nlargest(MAX_AT_ONCE, files, importance)
-        new = [key for key in first if key not in self._named][: self._names_left]
+        unnamed = files.keys() - self._named.keys()
+        new = heapq.nlargest(min(MAX_AT_ONCE, self._names_left), sorted(unnamed), importance)
         self._names_left -= len(new)
         for key in new:
             self._named[key] = None

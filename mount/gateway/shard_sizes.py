@@ -42,11 +42,16 @@ def sizes_of(metadata: Path) -> dict[int, int]:
             return record.shard_bytes
     except (OSError, ValueError, msgspec.DecodeError):
         pass  # 0.8.0 wrote no record
-    with _parsing:
-        sizes = _parse(metadata, status.st_mtime_ns, status.st_size)
-    if sizes is None:
+    if (sizes := parsed_sizes(metadata)) is None:
         raise ValueError(f"{metadata}: not the metadata of a HyperPod checkpoint")
     return sizes
+
+
+def parsed_sizes(metadata: Path) -> dict[int, int] | None:
+    """Like `sizes_of`, without the record. Returns None for damaged metadata. Raises OSError."""
+    status = metadata.stat()
+    with _parsing:
+        return _parse(metadata, status.st_mtime_ns, status.st_size)
 
 
 @functools.lru_cache(maxsize=64)

@@ -37,7 +37,7 @@ import msgspec
 
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
-from mount.gateway.shard_sizes import RECORD, SizesRecord, sizes_of
+from mount.gateway.shard_sizes import RECORD, SizesRecord, parsed_sizes, sizes_of
 
 SHARD, METADATA, SETTINGS = "checkpoint.pt", "metadata.metadata", "namespace.json"
 TEMPORARY = ".tmp-"
@@ -137,6 +137,22 @@ class Shards:
                 return  # the step is never complete
         with self.writing(record) as fd:
             write_all(fd, msgspec.json.encode(SizesRecord(size, sizes)))
+
+    def _add_sizes(self, name: str, step: str) -> None:
+        """Completes a record that names only the ranks. It takes seconds. Raises OSError."""
+        metadata = self.metadata_path(name, step)
+        with contextlib.suppress(FileNotFoundError, ValueError):  # the step is not complete
+            before = metadata.stat()
+            if any(sizes_of(metadata).values()):
+                return
+            sizes = parsed_sizes(metadata)
+            if metadata.stat().st_mtime_ns != before.st_mtime_ns:
+                return  # the job has saved this step again
+            if sizes is None:
+                metadata.with_name(RECORD).unlink()
+                return
+            with self.writing(metadata.with_name(RECORD)) as fd:
+                write_all(fd, msgspec.json.encode(SizesRecord(before.st_size, sizes)))
 
     def _has_ranks(self, name: str, step: str, ranks: int) -> bool:
         """Returns whether the shards of a step end at *ranks*. The client's world_size may be wrong."""
@@ -278,6 +294,8 @@ class Shards:
         """
         settings = self.namespace(name) or NamespaceSettings()
         newest_first = sorted(self._saved_ns(name).items(), key=lambda saved: -saved[1])
+        for step, _ in newest_first:
+            self._add_sizes(name, str(step))
         complete_ns = (at_ns for step, at_ns in newest_first if self.is_complete(name, str(step)))
         kept_ns = sorted(itertools.islice(complete_ns, max(1, settings.steps_to_retain_per_rank)))
         written_ns: dict[int, int] = {}

@@ -11,7 +11,7 @@ groupMemory: {}
 groupLabel: node.kubernetes.io/instance-type
 # The labels of the nodes that mount. Empty: ckptfs.io/node=true.
 nodeSelector: {}
-# Empty: the usual taints of GPU nodes and of HyperPod, or with etcd.image or etcd.url all taints (templates/_nodes.tpl).
+# Beside the usual taints of GPU nodes and of HyperPod. Empty with etcd.image or etcd.url: all taints (templates/_nodes.tpl).
 # Do not tolerate karpenter.sh/disrupted, so that Karpenter waits for the daemon.
 tolerations: []
 # Put replicas into other zones than the writer's. AWS bills that traffic.

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (51f78f97df5a). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (ddd123cf6884). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (a548d5b3ab24). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (2953ba56020e). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace

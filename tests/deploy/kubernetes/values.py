@@ -138,7 +138,9 @@ def follows_the_values_for_nodes(helm: Path) -> None:
         if kind in ("DaemonSet", "Deployment", "StatefulSet"):
             kubernetes_validate.validate(workload, "1.34", strict=True)
             pods[name] = workload["spec"]["template"]["spec"]
-            assert (chosen.items() <= pods[name].items()) == (kind == "DaemonSet")
+            tolerated = {one.get("key") for one in pods[name].get("tolerations", ())}
+            is_chosen = pods[name].get("nodeSelector") == chosen["nodeSelector"]
+            assert is_chosen == ({"own", "nvidia.com/gpu"} <= tolerated) == (kind == "DaemonSet")
 
     def terms_of(name: str) -> list[Any]:
         required = pods[name]["affinity"]["nodeAffinity"][

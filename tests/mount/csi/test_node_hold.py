@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from mount.csi.kube_node import HOLDS, ZONE, KubeNode
-from mount.csi.node_hold import NodeHold
+from mount.csi.node_hold import LATE_S, NodeHold
 from mount.system import isolated
 from tests.deploy.api_server import ApiServer
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -18,11 +18,11 @@ from tests.support.waiting import DEADLINE_S, wait_until
 LIMIT_S = 100
 
 
-def status(*, saved: int = 0, copied: int = 0, pending: int = 0, is_known: bool = True) -> Any:
+def status(*, saved=0, copied=0, pending=0, is_known=True, age_s=1, is_elected=False) -> Any:
     return {
         "activity": {"saved_bytes": saved},
-        "cluster": {"copied_files": copied},
-        "durable": {"pending_objects": pending, "is_known": is_known},
+        "cluster": {"copied_files": copied, "is_publishing_node": is_elected},
+        "durable": {"pending_objects": pending, "is_known": is_known, "oldest_age_s": age_s},
     }
 
 
@@ -38,8 +38,8 @@ def hold() -> NodeHold:
     return hold
 
 
-@pytest.mark.parametrize("received", [{"saved": 1}, {"copied": 1}])
-def test_a_file_holds_the_node_until_it_is_stored(hold: NodeHold, received: Any) -> None:
+def test_a_file_holds_the_node_until_it_is_stored(hold: NodeHold) -> None:
+    received = {"saved": 1}
     assert hold.is_needed(status(**received), 5)  # the elected node does not know of it yet
     assert hold.is_needed(status(**received, pending=1), 10)
     assert hold.is_needed(status(**received, is_known=False), 15)
@@ -50,6 +50,14 @@ def test_a_file_holds_the_node_until_it_is_stored(hold: NodeHold, received: Any)
 def test_uploads_of_other_nodes_hold_no_idle_node(hold: NodeHold) -> None:
     assert not hold.is_needed(status(pending=1), 5)
     assert not hold.is_needed(None, 10)
+    assert not hold.is_needed(status(pending=1, age_s=LATE_S), 40)
+
+
+@pytest.mark.parametrize("role", [{"copied": 1}, {"is_elected": True}])
+def test_late_uploads_hold_replicas_and_the_elected_node(hold: NodeHold, role: Any) -> None:
+    assert not hold.is_needed(status(**role, pending=1), 5)
+    late = status(**role, pending=1, age_s=LATE_S)
+    assert [hold.is_needed(late, at_s) for at_s in (40, 45, 40 + LIMIT_S)] == [True, True, False]
 
 
 def test_the_limit_counts_from_the_last_save(hold: NodeHold, caplog: Any) -> None:

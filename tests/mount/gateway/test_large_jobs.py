@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from mount.gateway import dcp_metadata, hyperpod, shards
+from mount.gateway import dcp_metadata, hyperpod, retention, shards
 from mount.gateway.shards import Shards
 from tests.mount.gateway.test_hyperpod import Client, client, metadata  # noqa: F401  (a fixture)
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -20,12 +20,17 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 @pytest.fixture
 def parses(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """The files that were parsed. All metadata count as large."""
+    """The files that were parsed to answer a request. All metadata count as large."""
     parsed, read_file = [], dcp_metadata.read_file
     monkeypatch.setattr(shards, "MAX_PARSED_BYTES", 0)
-    monkeypatch.setattr(
-        dcp_metadata, "read_file", lambda path, *how: parsed.append(path) or read_file(path, *how)
-    )
+
+    def count(path, *how):
+        if not threading.current_thread().name.startswith("retention"):
+            parsed.append(path)
+        return read_file(path, *how)
+
+    monkeypatch.setattr(dcp_metadata, "read_file", count)
+    monkeypatch.setattr(retention, "WAIT_S", DEADLINE_S)
     return parsed
 
 
@@ -91,6 +96,14 @@ def test_metadata_decide_if_world_size_is_wrong(client, parses, tmp_path, world_
 def test_small_metadata_give_the_sizes_of_shards(client: Client) -> None:
     save(client, 1)
     save(client, 2, data=metadata(3, length=5))
+    assert latest(client) == [1]
+
+
+def test_a_short_shard_of_an_earlier_save_displaces_no_step(client: Client, parses) -> None:
+    client.ask("POST", "/v1/cp/namespaces/run?num_ranks=3&steps_retained=1")
+    save(client, 1)
+    assert client.ask("POST", "/v1/cp/checkpoints/run/1/2", b"old")[0] == 200
+    save(client, 2, ranks=[0, 2])
     assert latest(client) == [1]
 
 

@@ -19,9 +19,7 @@ That release required etcd.image or etcd.url. So the values alone tell an upgrad
 nodeSelector:
   {{- include "ckptfs.nodeSelector" . | trim | nindent 2 }}
 tolerations:
-  {{- if .Values.tolerations }}
-  {{- toYaml .Values.tolerations | nindent 2 }}
-  {{- else if include "ckptfs.hasEtcd" . }}
+  {{- if and (include "ckptfs.hasEtcd" .) (not .Values.tolerations) }}
   # As in release 0.8.0, whose nodes may have any taint.
   - operator: Exists
   {{- else }}
@@ -31,6 +29,9 @@ tolerations:
   - {operator: Exists, key: nvidia.com/gpu}
   - {operator: Exists, key: aws.amazon.com/neuron}
   - {operator: Exists, key: sagemaker.amazonaws.com/node-health-status}
+  {{- with .Values.tolerations }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
   {{- end }}
 {{- end }}
 

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (0007823431c5). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (a7aa1406fc2c). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (00d2cbfeb467). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (cc50d6c3cfff). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1

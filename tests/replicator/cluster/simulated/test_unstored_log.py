@@ -56,7 +56,7 @@ def test_killed_nodes_have_named_their_files():
 
 def test_newest_weights_are_named_first_and_few(monkeypatch):
     monkeypatch.setattr(unstored_log, "MAX_AT_ONCE", 2)
-    monkeypatch.setattr(unstored_log, "MAX_NAMED", 3)
+    monkeypatch.setattr(unstored_log, "MAX_NAMED", 6)
 
     async def story(cluster):
         node, lines = await cluster.add("a"), []
@@ -73,7 +73,8 @@ def test_newest_weights_are_named_first_and_few(monkeypatch):
             for path in ("later.pt", "beyond_the_limit.pt"):
                 await node.write(path, b"data")
                 await cluster.sleep(5)
-        assert paths(lines, NAMED)[2:] == ["later.pt"]
+        later = {"later.pt", "step_1/model.pt", "plot.png", "x.log"}
+        assert set(paths(lines, NAMED)[2:]) == later
         assert not paths(lines, STORED)
 
     run(story, has_store=True)
