@@ -150,16 +150,21 @@ class Fetcher:
         file = self._files.get(ino)
         if file is None or file.overflow is not None or offset + size > file.size:
             return None
-        if file.readahead.is_growing:
-            return None  # it would learn too late of the reads that threads answer
-        after = _lent_until(file, file.blocks(offset, size).stop)
-        size = min(file.size, after * file.block_bytes) - offset
+        # Readahead learns late of the reads that threads answer. While it grows, they get only bytes that it has counted.
+        if (is_growing := file.readahead.is_growing) and not file.readahead.has_counted(
+            offset, size
+        ):
+            return None
+        if not is_growing:
+            after = _lent_until(file, file.blocks(offset, size).stop)
+            size = min(file.size, after * file.block_bytes) - offset
         fd = held.enter_context(self.lend(ino, file.version, offset, size))
         if fd is None:
             held.close()
             return None
         blocks = file.blocks(offset, size)
         offsets = range(blocks.start * file.block_bytes, blocks.stop * file.block_bytes)
+        offsets = range(offset, offset + size) if is_growing else offsets
         return LentBlocks(fd, offsets, lambda: not file.is_closed)
 
     async def fetch_range(self, ino: int, offset: int, size: int) -> CachedRange | None:

@@ -64,6 +64,9 @@ class Readahead:
             blocks.append(block)
         return sorted(blocks, key=lambda block: (block - first) % count)
 
+    def has_counted(self, offset: int, size: int) -> bool:
+        return all(self._read.marks[offset // CELL_BYTES : -(-(offset + size) // CELL_BYTES)])
+
     def _limit(self) -> int:
         """Returns how many blocks may have been requested by now."""
         marks, cells = self._read.marks, MIN_BLOCK_BYTES // CELL_BYTES
