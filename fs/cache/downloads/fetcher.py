@@ -150,10 +150,9 @@ class Fetcher:
         file = self._files.get(ino)
         if file is None or file.overflow is not None or offset + size > file.size:
             return None
-        # Readahead learns late of the reads that threads answer. While it grows, they get only bytes that it has counted.
-        if (is_growing := file.readahead.is_growing) and not file.readahead.has_counted(
-            offset, size
-        ):
+        # Readahead learns late of the reads of threads. While it grows, they get only bytes that it has counted.
+        is_growing = file.readahead.is_growing
+        if is_growing and not file.readahead.has_counted(offset, size):
             return None
         if not is_growing:
             after = _lent_until(file, file.blocks(offset, size).stop)
