@@ -156,7 +156,7 @@ class Save:
         return max(0, length_ns)  # the start of a short save can be noticed after its end
 
     def forget(self, keys: set[str]) -> None:
-        """Removes fixed names that have turned out to be no part of it."""
+        """Removes keys and names that have turned out to be no part of it."""
         self.written = {key: file for key, file in self.written.items() if key not in keys}
         self.names = Counter(
             {name: count for name, count in self.names.items() if name not in keys}

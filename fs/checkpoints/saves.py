@@ -21,12 +21,14 @@ from fs.checkpoints.completeness import covers, objection, role_of
 from fs.checkpoints.flaws import examine_save
 from fs.checkpoints.habit import learn_habit, opening_files, small_names
 from fs.checkpoints.judge import FileVerdict
+from fs.checkpoints.kinds import NOTE_BYTES
 from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave, replace
 from fs.checkpoints.save import DELETED, SAME_WRITE_NS, Save, SaveListing, SaveVerdict
 
 PATIENCE_NS = 600 * 10**9
 MIN_BREAK_NS = 250 * 10**6
+REMOVAL_NS = 5 * 10**9  # rm -r has reached the weights by then
 BREAK_RATIO = (
     4  # a pause inside a save that is this many times the pause after it separates two saves
 )
@@ -209,6 +211,22 @@ class SaveHistory:
         self.saves = [save for save in self.saves if save.written] or self.saves[-1:]
         self.current[""] = self.saves[-1]
         self.current[""].listing = listing
+
+    def removed_small_files(self) -> list[SavedFile]:
+        """Returns the small files that the saves with names have lost."""
+        removed: list[SavedFile] = []
+        for save in self.current.values():
+            if save.shrunk_ns:
+                files = *save.written.values(), *(save.checkpoint.files if save.checkpoint else ())
+                now = save.listing.files
+                removed += (one for one in files if not one.is_data and one.key not in now)
+        return removed
+
+    def forget_locks(self, keys: set[str]) -> None:
+        """Removes files from all saves and their habits, because the job has only held them while it saved."""
+        for save in self.saves if keys else ():
+            save.forget(keys | set(map(self.name_of, keys)))
+            save.shape = self._shape(save)
 
     def _add(self, save: Save, file: SavedFile, age_ns: int, now_ns: int) -> Save:
         """Adds a written file to its save, and returns that. *age_ns*: since its previous version appeared."""
@@ -403,15 +421,16 @@ class SaveHistory:
 
     def _record(self, save: Save, facts: Circumstances) -> None:
         files, known = save.listing.files, save.checkpoint
-        # the next save may begin by removing a small file
-        is_final = save.shrunk_ns <= max(facts.accepted_ns, facts.now_ns - PATIENCE_NS)
-        has_rested = is_final and self._has_paused(save, facts, PATIENCE_NS)
         if self.is_fixed and known is not None:
             # a small file that changes long after the weights may belong to the next save
             until_ns = max(save.last_ns + self._near_ns(), facts.accepted_ns)
             earlier = {file.key: file for file in known.files if not file.is_data}
             named = files.keys() | save.listing.left_out
-            earlier = {key: each for key, each in earlier.items() if key in named or not has_rested}
+            earlier = {
+                key: each
+                for key, each in earlier.items()
+                if key in named or self._may_begin_next(save, each, facts)
+            }
             opening = _opening_names(known, self.predecessor_of(save))
             ended_ns = max(save.last_ns, facts.accepted_ns)
             files = earlier | {
@@ -430,6 +449,21 @@ class SaveHistory:
                 save.habit,
                 save.doubt,
             )
+
+    def _may_begin_next(self, save: Save, removed: SavedFile, facts: Circumstances) -> bool:
+        """Returns whether the removal of a small file beside fixed names may be the beginning of the next save.
+
+        A removal belongs to the nearer save: that of `done` to the next one, and that of a lock to the last one.
+        """
+        length_ns = PATIENCE_NS
+        if removed.size <= NOTE_BYTES and save.shrunk_ns:
+            before = self.predecessor_of(save)
+            # No save has written train.pid.
+            is_older = before is not None and removed.mtime_ns < before.first_ns - SAME_WRITE_NS
+            outlived_ns = 0 if is_older else save.shrunk_ns - save.last_ns
+            length_ns = min(PATIENCE_NS, max(REMOVAL_NS, outlived_ns))
+        is_final = save.shrunk_ns <= max(facts.accepted_ns, facts.now_ns - length_ns)
+        return not (is_final and self._has_paused(save, facts, length_ns))
 
     def forget_pointers(self, existing: Container[str]) -> None:
         """Forgets pointers that a user has removed for good."""

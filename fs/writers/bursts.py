@@ -26,6 +26,7 @@ from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import Group, has_temporary, is_best, is_staged
 from fs.checkpoints.records import replace
 from fs.checkpoints.vocabulary import is_result, is_tracker
+from fs.writers.locks import without_locks
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
 
 MIN_PAUSE_NS = SECOND_NS // 4  # between two saves under unknown numbered names
@@ -147,7 +148,7 @@ def _count_saves(writes: tuple[Write, ...], groups: frozenset[tuple[str, Group |
 
 
 def under_final_names(writes: Iterable[Write]) -> list[Write]:
-    """Replaces "write model.tmp, rename it to model.pt" by one write of model.pt, and drops unfinished ones."""
+    """Turns "write model.tmp, rename it to model.pt" into one write of model.pt. Drops unfinished ones and locks."""
     placed: dict[int, Write] = {}
     positions: dict[str, int] = {}
     staged: dict[str, str] = {}  # one key for each role
@@ -173,9 +174,9 @@ def under_final_names(writes: Iterable[Write]) -> list[Write]:
         is_random = roles[write.role] == 1 and shapes[_shape_of(write.key)] > 1
         return is_staged(write.key) or (not write.source and (write.role in staged or is_random))
 
-    return [
-        write for write in placed.values() if write.kind is Kind.MOVE or not is_unfinished(write)
-    ]
+    return without_locks(
+        [write for write in placed.values() if write.kind is Kind.MOVE or not is_unfinished(write)]
+    )
 
 
 def outlasts_saves(write: Write, writes: Sequence[Write], group_of: GroupOf) -> bool:

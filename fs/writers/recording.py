@@ -267,11 +267,13 @@ class RecordingVfs:
 
     def _with_text(self, key: str | None, old: Attr | None) -> SavedFile | None:
         """Returns a version that is about to be replaced, if it is short enough for the record. It may be a pointer."""
-        if key is None or old is None or not 0 < old.size <= TEXT_BYTES or kind_of(key) is WEIGHTS:
+        if key is None or old is None or old.size > TEXT_BYTES or kind_of(key) is WEIGHTS:
             return None
         vfs, text = self._vfs, None
         if stat.S_ISLNK(old.mode):
             text = self._index.target(old.ino)
+        elif stat.S_ISREG(old.mode) and not old.size:
+            text = None if vfs.open_files.has_writers(old.ino) else b""
         elif stat.S_ISREG(old.mode) and old.cached and not vfs.open_files.has_writers(old.ino):
             with contextlib.suppress(OSError):
                 text = None if vfs.arena.is_on_disk(old.ino) else vfs.arena.read(old.ino, old.size)
@@ -321,7 +323,7 @@ class RecordingVfs:
     async def unlink(self, parent: int, name: bytes, op: Op) -> None:
         old = self._index.child(parent, name)
         write = self._entry(op, Kind.DELETE, self._paths.key(parent, name), old, None)
-        if write is not None and old is not None and stat.S_ISLNK(old.mode):
+        if write and old and (stat.S_ISLNK(old.mode) or self._journal.has_saved(write.writer[1])):
             write = replace(write, replaced=self._with_text(write.key, old))
         with self._recording(write):
             await self._vfs.unlink(parent, name, op)

@@ -42,7 +42,7 @@ from replicator.saves.evidence.habits import Habits
 from replicator.saves.evidence.late_parts import late_part, may_have_more_ranks
 from replicator.saves.evidence.listing import SeriesReader
 from replicator.saves.evidence.parts import learn_parts, older_part
-from replicator.saves.evidence.removals import pruned_saves, was_removed
+from replicator.saves.evidence.removals import pruned_saves, released_locks, was_removed
 from replicator.saves.evidence.undoing import LastSaves
 from replicator.saves.evidence.unfilled import UnfilledFiles
 from replicator.saves.letting_go import let_go
@@ -110,6 +110,7 @@ class Reviewer:
             history.observe(listings, now_ns, self._book.has_gone_before)
             await self.habits.learn_from_series(series)
             series.withdraw_early_acceptance()
+        history.forget_locks(released_locks(history.removed_small_files(), self._book, now_ns))
         accepted_ns = series.record.accepted_ns
         if is_recovery:
             files = [

@@ -24,6 +24,7 @@ from fs.threads import in_slices
 from fs.writers.bursts import Burst, saves_of
 from fs.writers.writes import SECOND_NS, Kind, Write, Writer, WriterId, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
+from replicator.saves.evidence.removals import released_locks
 from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.recovery_rules.undo import UndoRefusal
 from replicator.saves.site import Names
@@ -63,6 +64,10 @@ class Companions:
                 if last and all(self._is_beyond(series, write) for write in last):
                     files = {}
                     break
+            for key in (
+                released_locks(files.values(), self._book, self._names.now_ns()) & files.keys()
+            ):
+                del files[key]
             if files:
                 companions[checkpoint.saved_ns] = tuple(file for _, file in sorted(files.items()))
         if series.record.is_fixed and checkpoints:

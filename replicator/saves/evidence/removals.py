@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from fs.checkpoints.names import is_staged
 from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
-from fs.writers.writes import Kind, Writer
+from fs.checkpoints.saves import REMOVAL_NS
+from fs.writers.bursts import under_final_names
+from fs.writers.writes import Kind, Write, Writer, WriterId
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.site import Names
@@ -34,6 +39,22 @@ def pruned_saves(series: KeptSeries, book: SeriesBook, now_ns: int) -> list[Save
     save = series.history.saves[-1]
     removed = [save.written[key] for key in save.written.keys() - save.listing.files.keys()]
     return [save] if _is_by_user(removed, series, book, now_ns) else []
+
+
+def released_locks(files: Iterable[SavedFile], book: SeriesBook, now_ns: int) -> set[str]:
+    """Returns the keys of the files that a job has removed as it does with its locks (fs.writers.locks)."""
+    keys, staying = set(), dict[WriterId, set[Write]]()
+    small = (file for file in files if not file.is_data and not is_staged(file.key))
+    for deletion in filter(None, (book.writers.deletion_of(file.ino) for file in small)):
+        if (deleter := book.writers.get(deletion.writer)) is None:
+            continue
+        has_saved = any(one.is_data and one.began_ns > deletion.began_ns for one in deleter.writes)
+        if has_saved or now_ns - deletion.began_ns >= REMOVAL_NS:
+            if deleter.id not in staying:
+                staying[deleter.id] = set(under_final_names(deleter.writes))
+            if deletion not in staying[deleter.id]:
+                keys.add(deletion.key)
+    return keys
 
 
 def _is_by_user(files: list[SavedFile], series: KeptSeries, book: SeriesBook, now_ns: int) -> bool:

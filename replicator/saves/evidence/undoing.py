@@ -298,6 +298,7 @@ class LastSaves:
         directories = directories_of(writes, book.group_of)
         keys = {*directories, *job.loaded, *(write.key for write in (*writes, *decision.writes))}
         keys |= {file.key for kept in own for file in kept.files()}
+        keys |= {lock.key for lock in job.locks}
         keys |= {
             key
             for kept in others

@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from fs.checkpoints.names import is_best, jobs_in, without_ranks
+from fs.checkpoints.names import is_best, is_staged, jobs_in, without_ranks
 from fs.checkpoints.records import replace
 from fs.checkpoints.vocabulary import is_result
 from fs.policy.rules import is_commit
@@ -92,6 +92,19 @@ class WritingJob(NamedTuple):
         since_ns = self.saves[-1].began_ns if self.saves else 0
         writes = under_final_names({write for one in self.writers for write in one.writes})
         return [write for write in writes if write.is_data and write.began_ns >= since_ns]
+
+    @property
+    def locks(self) -> list[Write]:
+        """Each time that one of its dead processes has set a lock or a flag (fs.writers.locks)."""
+        writes = {write for one in self.writers for write in one.writes}
+        roles = {one.role for one in writes if one.kind is Kind.DELETE and not is_staged(one.key)}
+        roles -= {write.role for write in under_final_names(writes)}
+        dead = (write for one in self.writers if one.has_died for write in one.writes)
+        return [
+            one
+            for one in dead
+            if one.role in roles and not (one.is_data or one.kind is Kind.DELETE)
+        ]
 
     def is_best(self, key: str) -> bool:
         """Returns whether a file is a copy of the best save. A whole run may be named best_lr/ too."""

@@ -530,10 +530,12 @@ class _Undo:
             now = scene.now[key]
             if now.mtime_ns == self._restored[key].mtime_ns and not scene.is_lost(now):
                 del self._restored[key]  # it is back already
-        aside = self._with_directories()
-        if not (aside or self._restored):
-            return UndoRefusal("the directory shows the earlier save", is_harmless=True)
         files = tuple(after.values() or self._aside.values())
+        locks = self._held_locks()
+        self._aside |= locks
+        aside = self._with_directories()
+        if not self._restored and all(entry.key in locks for entry in aside):
+            return UndoRefusal("the directory shows the earlier save", is_harmless=True)
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
         shown = max(weights, key=self._prominence, default=None)
@@ -549,6 +551,12 @@ class _Undo:
             is_of_series=kept is not None,
             path_ns=saved.mtime_ns if saved else 0,
         )
+
+    def _held_locks(self) -> dict[str, SavedFile]:
+        """Returns the locks of the dead job. A flag such as `saving` would discredit the save that returns."""
+        pairs = ((lock, self._scene.now.get(lock.key)) for lock in self._job.locks)
+        held = (now for lock, now in pairs if now is not None and lock.has_made(now))
+        return {file.key: file for file in held if file.key not in self._restored}
 
     def _deleted_for_good(self, after: Mapping[str, SavedFile]) -> str:
         """Returns buffer_1.pt if the job has deleted it after a whole buffer_2.pt, and would be left with neither."""

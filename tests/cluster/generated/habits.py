@@ -14,7 +14,9 @@ LAYOUTS = {"directories": 4, "files": 2, "fixed": 3, "swap": 1, "slots": 1, "inc
 FORCES = "sweep", "ram"
 # Numbered best files, a second write of each save, a smaller last save, and a rank that follows the marker.
 # Then a resume with other ranks and sizes beside a reader, and an export before each save with a copy after it.
-SPECIAL = "best", "rewritten", "final", "late", "resized", "copied"
+# Last, a lock or a flag around each save.
+SPECIAL = "best", "rewritten", "final", "late", "resized", "copied", "locked"
+LOCKS = "empty", "pid", "open", "flock", "directory", "link"
 DELTAS = 3  # saves from one base of an incremental job to the next
 INDEXES = ".metadata", "model.safetensors.index.json"
 
@@ -33,6 +35,16 @@ def special_habits(kind, seed):
     choice = random.Random(f"{kind} {seed}").choice
     layout = choice(("directories", "directories", "files", "fixed"))
     habits = {"layout": layout, "waits_after": 0, "persist": "always"}
+    if kind == "locked":
+        return habits | {
+            "layout": choice([name for name, count in LAYOUTS.items() for _ in range(count)]),
+            "samplers": 0,
+            "upload": choice((0.02, 0.02, 0.5, 1.5)),
+            "lock": choice(LOCKS),
+            "lock_name": choice((".lock", "train.lock", "BUSY", "save_state", "owner.json", "w{}")),
+            "is_lock_inside": choice((False, False, True)),
+            "lock_s": (choice((0, 0, 1, 5)), choice((0, 0, 0.5, 2, 20))),
+        }
     if kind == "best":
         return habits | {"has_best": False, "swaps_best": choice(("before", "after"))}
     if kind == "final":
@@ -113,6 +125,8 @@ class JobHabits:
         # After this save, another job with *ranks* resumes. Its files are larger by the factor *growth*.
         self.resumes_after, self.old_ranks, self.growth = 0, 0, 1
         self.exports = self.copies = False  # policy_N.pt before each save, and last/ after it
+        # One of LOCKS, which the job holds from some seconds before each save until some seconds after it.
+        self.lock, self.lock_name, self.is_lock_inside, self.lock_s = "", "", False, (0, 0)
         vars(self).update(chosen)
         self._remove_contradictions()
 
@@ -132,6 +146,8 @@ class JobHabits:
             self.renames = "directory"
         elif self.renames and self.layout != "directories":
             self.renames = "file"
+        self.is_lock_inside &= self.layout == "directories" and self.renames != "directory"
+        self.is_lock_inside &= self.lock != "flock"
         if self.pointing == "symlink" and (self.pointer.endswith(".json") or self.has_commit):
             self.pointing = "rename"
         if self.samplers or self.persist != "always":
@@ -191,6 +207,10 @@ class JobHabits:
         """Returns whether a path is a file or the directory of a save."""
         files = *self.files(save), *(self.files(save, "previous") if self.layout == "swap" else ())
         return any(f"{file}/".startswith(path + "/") for file in files)
+
+    def lock_of(self, save):
+        name = self.lock_name.format(4711 if self.lock == "flock" else 4711 + save)
+        return self.home + posixpath.join(self.label(save) * self.is_lock_inside, name)
 
     def marker_of(self, label):
         if self.layout == "files":

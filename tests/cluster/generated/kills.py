@@ -11,6 +11,7 @@ final      its last save has only the model, and it is killed ten seconds later
 late       a rank begins after `commit` or `latest`, as with DeepSpeed 0.17
 resized    it has resumed with other ranks and sizes, beside a reader that is killed with it
 copied     it copies each save to last/ after `latest`, and may export a model before it
+locked     it holds a lock or sets a flag around each save
 
 "declared" marks the faults of jobs with `commit` or a framework's marker.
 """
@@ -21,7 +22,12 @@ import random
 from collections import Counter
 
 from tests.cluster.generated.habits import ERROR, MIXTURE, SPECIAL, special_habits
-from tests.cluster.generated.oracle import NEVER_EXISTED, TAKES_WHOLE_FILE, StateOracle
+from tests.cluster.generated.oracle import (
+    LOCK_RETURNS,
+    NEVER_EXISTED,
+    TAKES_WHOLE_FILE,
+    StateOracle,
+)
 from tests.cluster.generated.planned import RecordedJob
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.trees import SWEEP, Contents, JobCall
@@ -32,6 +38,7 @@ PROGRESS = "progress.json"
 NO_RESUME = "does not resume"
 MADE_WORSE, SAVE_LOST, OTHERS_WORK = "made worse", "loses a finished save", "undoes another job"
 MISNAMED = "names a save that does not load"
+LOCK_STAYS = "leaves the lock of an undone save"
 WHOLE_UNDONE, BROKEN_ACCEPTED = "undoes a whole save", "accepts a broken save"
 
 
@@ -105,6 +112,8 @@ class KilledJob:
         found = self._oracle.judge(tree, done, has_lost_files=False)
         faults = {
             OTHERS_WORK: is_touched,
+            LOCK_STAYS: habits.lock not in ("", "flock")
+            and any(key.rstrip("/") == habits.lock_of(found.saves + 1) for key in tree),
             MISNAMED: _resumes(found.loads) and not habits.is_of_save(named, found.loads),
             WHOLE_UNDONE: habits.is_declared
             and _resumes(found.loads)
@@ -127,6 +136,7 @@ def faults_of(judgement):
         SAVE_LOST: _resumes(plain) and _resumes(loads) and loads < min(plain, judgement.saves),
         NEVER_EXISTED: NEVER_EXISTED in judgement.faults,
         TAKES_WHOLE_FILE: TAKES_WHOLE_FILE in judgement.faults,
+        LOCK_RETURNS: LOCK_RETURNS in judgement.faults,
     }
     return [fault for fault, applies in faults.items() if applies]
 

@@ -21,6 +21,8 @@ WORSE_THAN_PLAIN = "resumes only without ckptfs"
 UNCOMMITTED = "has `commit`, but does not resume"
 BAD_LOG = "bad log"
 TAKES_WHOLE_FILE = "takes a whole file that breaks no save"
+LOCK_RETURNS = "a removed lock returns"
+UNLOCK_S = 15  # for the removal of a lock to reach a store that has the save
 
 
 class Judgement(NamedTuple):
@@ -114,10 +116,25 @@ class StateOracle:
         is_final = done == self._script.stop and not self._habits.has_commit
         return best | (self._script.final if is_final else {})
 
+    def _returned_locks(self, tree, done, has_lost_files):
+        """Returns the locks that the job has removed. If files were lost, then long enough before that."""
+        script, habits = self._script, self._habits
+        wait_s = 2 * habits.lock_s[1] + UNLOCK_S + 2 * habits.upload * script.pause_s
+        since_s = script.fails_at_s - wait_s if has_lost_files else script.fails_at_s
+        first = min(done, sum(call.at_s <= since_s for call in script.calls))
+        held = {path for state in self.states[first : done + 2] for path in state}
+        return self._locks & tree.keys() - held
+
+    @functools.cached_property
+    def _locks(self):
+        paths = map(self._habits.lock_of, range(1, SAVES + 1) if self._habits.lock else ())
+        return {path + "/" * (self._habits.lock == "directory") for path in paths}
+
     def judge(self, tree, done, *, has_lost_files=True):
         """*done*: the calls that have returned; the next may have run. All calls mean a clean end."""
         script, load = self._script, self._habits.load
         has_ended, forgiven = done == len(script.calls), {LOG, *self._skipped(tree)}
+        forgiven |= set() if has_ended else self._locks
         staying = {} if has_lost_files else self._must_stay(done)
         taken = [path for path, contents in staying.items() if tree.get(path) != contents]
         if staying:  # then an older best file may return or not
@@ -152,6 +169,7 @@ class StateOracle:
             WORSE_THAN_PLAIN: fails and self._resumes(done, self.states[done]),
             UNCOMMITTED: fails and self._habits.has_commit,
             TAKES_WHOLE_FILE: taken,
+            LOCK_RETURNS: loads == plain and self._returned_locks(tree, done, has_lost_files),
             BAD_LOG: log != lines if has_ended else log != UNREADABLE and not lines.startswith(log),
         }
         found = [fault for fault, applies in faults.items() if applies]

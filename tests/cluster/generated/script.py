@@ -62,17 +62,43 @@ class JobScript:
                 )
                 self._now_s += EXPORT_S
             self._begins_s[save] = self._now_s
+            self._lock(save)
             self._swap_best(save, "before")
             self._rotate(save, "before")
             self._save(save)
             self._ends_s[save] = self._now_s
             self._after_save(save)
+            self._unlock(save)
         if habits.finale == "smaller":
             self._save_less()
         elif habits.finale:
             self._write("final" + habits.suffix, habits.weights("final", SAVES))
         if "delete" in habits.finale:
             self._remove(*habits.files(SAVES))
+
+    def _lock(self, save):
+        habits, path = self.habits, self.habits.lock_of(save)
+        if not habits.lock:
+            return
+        self._make_parents(path)
+        self._holder = Contents(f"4711 node{save}\n") if habits.lock in ("pid", "open") else EMPTY
+        if habits.lock == "directory":
+            self._call("mkdir", path)
+        elif habits.lock == "link":
+            self._call("symlink", path, Contents("4711@node", form="link"))
+        else:
+            self._call("open", path, self._holder)
+        if habits.lock in ("empty", "pid"):
+            self._call("close", path, self._holder)
+        self._now_s += habits.lock_s[0]
+
+    def _unlock(self, save):
+        habits, path = self.habits, self.habits.lock_of(save)
+        self._now_s += habits.lock_s[1]
+        if habits.lock in ("open", "flock"):
+            self._call("close", path, self._holder)
+        if habits.lock not in ("", "flock"):
+            self._remove(path)
 
     def _resume(self, save):
         """The job so far is killed. The ranks of the next one load its save, and so does a reader that never writes."""
