@@ -7,6 +7,8 @@ Invariants:
 - A connection serves one call at a time and then returns to the pool.
 - After a failure a node is not called for some time, so a dead node delays one reader, not all of them. A node that did
   not answer is then called by one reader at a time.
+- A transfer that a node cuts short is repeated once before that node counts as failed. A node can only close the
+  connection if a writer truncates the file in the middle of its answer.
 - A node counts as late long before its calls time out (replicator.cluster.transport.lateness).
 - Messages from peers are validated (replicator.cluster.transport.messages). Callers verify file contents with
   checksums.
@@ -376,7 +378,7 @@ class PeerClient:
                     self._reading.remove(connection)
                     self._received_bytes += connection.body_bytes
 
-        self._send(wanted.node, fetch)
+        self._send(wanted.node, fetch, is_transfer=True)
 
     # other requests
 
@@ -486,7 +488,9 @@ class PeerClient:
             raise StoreError(f"node {node}: unexpected answer: {type(answer).__name__}")
         return answer
 
-    def _send(self, node: str, call: _Call, *, work_s: float = 0.0) -> _Answered:
+    def _send(
+        self, node: str, call: _Call, *, work_s: float = 0.0, is_transfer: bool = False
+    ) -> _Answered:
         """Runs *call* with a connection to a node, unless it failed recently.
 
         *work_s*: how long a healthy node may need before it answers.
@@ -505,7 +509,7 @@ class PeerClient:
                 self._probing.add(node)
         try:
             with self._lateness.expect_answer(node, work_s):
-                answer, body = self._call(node, address, call)
+                answer, body = self._call(node, address, call, is_transfer=is_transfer)
             self._failures.pop(node, None)
         except (OSError, ProtocolError) as error:
             is_silent = isinstance(error, TimeoutError)
@@ -524,7 +528,9 @@ class PeerClient:
             raise _ERRORS[answer.kind](answer.reason)
         return answer, body
 
-    def _call(self, node: str, address: tuple[str, int], call: _Call) -> _Answered:
+    def _call(
+        self, node: str, address: tuple[str, int], call: _Call, *, is_transfer: bool
+    ) -> _Answered:
         """Tries an idle connection, which the peer may have closed, and then a new one."""
         with self._lock:
             idle = self._idle[node].pop() if self._idle[node] else None
@@ -539,8 +545,17 @@ class PeerClient:
                 if isinstance(error, TimeoutError) or self._directory.address_of(node) is None:
                     raise
         on_bytes = functools.partial(self._lateness.note_bytes, node)
-        connection = PeerConnection(address, self._ours, node, self._credentials, on_bytes)
-        return self._use(node, connection, call)
+        connect = functools.partial(
+            PeerConnection, address, self._ours, node, self._credentials, on_bytes
+        )
+        connection = connect()
+        try:
+            return self._use(node, connection, call)
+        except ConnectionError:
+            if not is_transfer or self._directory.address_of(node) != address:
+                raise
+        # if the file was truncated meanwhile, a healthy node now says that it no longer has this version
+        return self._use(node, connect(), call)
 
     def _use(self, node: str, connection: PeerConnection, call: _Call) -> _Answered:
         """Runs *call*, and keeps the connection if that succeeds."""

@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 import trio
 
-from fs.storage.base import StoreError
+from fs.storage.base import ObjectMissing, StoreError
 from mount.cli.cluster import make_authority, make_node
 from replicator.cluster.transport import peer_client, records
-from replicator.cluster.transport.messages import Fetch, ProtocolError, encode
+from replicator.cluster.transport.messages import Fetch, ProtocolError, Refused, encode
 from replicator.cluster.transport.peer_client import PeerClient, PeerConnection
 from replicator.cluster.transport.record_streams import RecordSocket
 from replicator.cluster.transport.records import (
@@ -195,6 +195,30 @@ def test_truncated_file_ends_the_transfer(a, tls):
     def test():
         with pytest.raises(StoreError, match=r"closed|reset"):
             read(a.peers(credentials=tls["b"]), 0, 2 * MIB)
+
+    a.serve(test)
+
+
+@pytest.mark.parametrize("left_bytes", [0, MIB + 1])
+def test_truncation_during_a_transfer_blames_no_node(a, tls, left_bytes):
+    send_file = a.service._send_file
+
+    def refuse(ino, version):
+        raise Refused("this version is not on this node")
+
+    async def truncate_and_send(*arguments):
+        with a.arena.opened(INO) as fd:
+            os.ftruncate(fd, left_bytes)
+        a.service._find = refuse
+        await send_file(*arguments)
+
+    a.service._send_file = truncate_and_send
+
+    def test():
+        with contextlib.closing(a.peers(credentials=tls["b"])) as peers:
+            with pytest.raises(ObjectMissing):
+                read(peers, 0, 2 * MIB)
+            assert not peers.failures() and not peers.is_failing("a")
 
     a.serve(test)
 
