@@ -628,10 +628,20 @@ class ComparedSave:
         return pause_ns > DUE_NS and files[key].replaced_ns is None
 
     def next_name(self, key: str) -> str:
-        """Returns the name that a file of the precedent would have in this save."""
+        """Names, for a message, a file that this save lacks. *key*: a file of its kind in the precedent."""
         role = role_in_job(key)
-        if len(self.present.get(role, ())) > len(self.usual.get(role, ())):
-            return f"all files like {max(self.present[role])}"
+        present, usual = self.present.get(role, {}), self.usual.get(role, {})
+        # Another job may have had other ranks, and rank_3.pt may be nobody's file now.
+        has_other_ranks = not self.earlier and len(usual) > 1
+        if not present:
+            return self._renamed(min(usual) if has_other_ranks else key)
+        names = [name for one in (key, *usual) if (name := self._renamed(one)) not in present]
+        if has_other_ranks or len(present) > len(usual) or not names:
+            return f"further files like {max(present)}"
+        return names[0]
+
+    def _renamed(self, key: str) -> str:
+        """Returns the name that a file of the precedent would have in this save."""
         old = self.facts.group_of(key)
         made = (write for write in self.save.writes if write.kind is Kind.DIRECTORY)
         for file in (*self.save.large, *made):

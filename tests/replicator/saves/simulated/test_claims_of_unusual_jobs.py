@@ -183,3 +183,26 @@ def test_a_file_that_an_exception_has_torn_is_held_back():
         assert seen == (len(stored), True, len(stored), True, []), (seen, await says(job.nodes[0]))
 
     play(story)
+
+
+@pytest.mark.parametrize(
+    ("resume", "savers", "blamed"),
+    [
+        ("", [0, 2], "run/step_4/rank_1.pt"),
+        (
+            f"{KILL} 9s {ranks(2, '<step_3/rank_@.pt')} 20s",
+            [0],
+            "further files like run/step_4/rank_0.pt",
+        ),
+    ],
+    ids=["same job", "fewer ranks"],
+)
+def test_a_recovery_blames_only_a_file_that_is_missing(resume, savers, blamed):
+    async def story(job):
+        await job.play(f"{saves(ranks(3, 'step_#/rank_@.pt'))} {resume} |")
+        await job.play(
+            f"{ranks(savers, 'step_4/rank_@.pt')} {ranks(2 if resume else 3, '!kill')} 70s"
+        )
+        assert f"before it had written {blamed})" in "".join(job.cluster.log)
+
+    play(story)
