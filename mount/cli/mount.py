@@ -259,7 +259,6 @@ def mount(
             set_aside=set_aside,
             take_over=take_over,
             on_waiting=bar.show_step,
-            is_quiet=as_json,
         )
     if as_json:
         node = {} if enrolment is None else enrolment.describe()
@@ -283,7 +282,6 @@ def mount_node(
     set_aside: bool = False,
     take_over: bool = False,
     on_waiting: Callable[[str], None] = lambda message: None,
-    is_quiet: bool = True,
 ) -> str:
     """Finds the node's cluster, mounts, and returns the lane. Raises CkptfsError."""
     start = partial(
@@ -304,8 +302,6 @@ def mount_node(
                     text := rescue_other_cluster(run, enrolment.state.config().cluster_id)
                 ):
                     say_warnings([text] if foreground else [])  # otherwise the status shows it
-                if foreground and not is_quiet:
-                    _say_how_to_join(mountpoint, enrolment)
                 signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
                 # with a known cluster, the enrolment has claimed the store
                 takes_over = take_over and not enrolment.state.config().cluster_id

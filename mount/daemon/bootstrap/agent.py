@@ -333,8 +333,11 @@ class Agent:
             await trio.sleep(ROUND_S)
 
     async def _deliver_token(self) -> None:
-        """Writes the first token for `ckptfs mount --foreground`, which has become the supervisor."""
+        """Writes the first token for `ckptfs mount --foreground`, which has become the supervisor, and names it."""
         path = self._arguments["settings"].get("token_file")
+        has_new_token = self._state.config().first_token is not None and (
+            self._state.new_token.exists() or self._state.token.exists()
+        )
         while path and self._state.new_token.exists():
             try:
                 if self._is_mounted():
@@ -343,6 +346,22 @@ class Agent:
                 log.error("%s; `ckptfs token` writes a new token", error)
                 return
             await trio.sleep(BUSY_ROUND_S)
+        if has_new_token:
+            while not self._is_mounted():  # noqa: ASYNC110 (the start may still fail)
+                await trio.sleep(BUSY_ROUND_S)
+            token = Path(path or self._state.token)
+            words = [
+                self._arguments["mountpoint"],
+                "--join",
+                str(self._address),
+                "--token-file",
+                token.name,
+            ]
+            log.info(
+                "to add a node, copy %s to it (keep it secret), and run there: ckptfs mount %s",
+                token,
+                shlex.join(words),
+            )
 
     def _is_mounted(self) -> bool:
         """Returns whether the supervisor has finished its start, during which it ignores SIGHUP."""

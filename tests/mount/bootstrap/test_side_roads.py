@@ -25,7 +25,7 @@ from mount.daemon.bootstrap.tokens import JoinToken
 from replicator.cluster.etcd import OutOfSpace, Txn
 from tests.mount.run.lib import JobSite
 from tests.support import harness
-from tests.support.waiting import wait_until
+from tests.support.waiting import PROGRAM_S, wait_until
 
 RULES = '[s3]\nregion = "r"\n[[rules]]\npath = "scratch"\npersist = "never"\n'
 
@@ -158,12 +158,32 @@ def test_a_mount_in_the_foreground_writes_its_token(node, tmp_path):
     a, token = node("a"), tmp_path / "token"
     flags = ["--new-cluster", "--foreground", "--token-file", token]
     words = [harness.RUN_CKPTFS, "mount", a.path, *a.options, *flags]
-    with subprocess.Popen([sys.executable, *words], env=a.mount.env) as process:
+    output = tmp_path / "output"
+    with (
+        output.open("w") as stream,
+        subprocess.Popen([sys.executable, *words], env=a.mount.env, stderr=stream) as process,
+    ):
         try:
             wait_until(token.exists, "the token")
             assert os.path.ismount(a.path) and JoinToken.read(token)
+            wait_until(lambda: f"to add a node, copy {token}" in output.read_text(), "the advice")
         finally:
             process.terminate()
+
+
+@pytest.mark.mount
+@pytest.mark.services
+@pytest.mark.long
+def test_a_failed_start_invites_no_node(node, fake_etcd):
+    fake_etcd("3.4.23", "echo 'panic: broken'")
+    a = node("a")
+    words = [harness.RUN_CKPTFS, "mount", a.path, *a.options, "--new-cluster", "--foreground"]
+    env = a.mount.env | {"PATH": os.environ["PATH"]}
+    done = subprocess.run(
+        [sys.executable, *words], env=env, capture_output=True, text=True, timeout=PROGRAM_S
+    )
+    assert done.returncode and "broken" in done.stderr
+    assert "to add a node" not in done.stdout + done.stderr
 
 
 # the program

@@ -182,3 +182,20 @@ def test_a_failed_start_does_not_block_the_next(node, tmp_path):
 def test_bad_flags_beside_auto_get_one_line(flags, message, tmp_path, capsys):
     assert run(cli, ["mount", str(tmp_path), "--dry-run", *flags.split()]) == 2
     assert message in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.mount
+@pytest.mark.services
+@pytest.mark.long
+def test_a_node_whose_store_is_taken_is_told_its_owner(node, tmp_path):
+    a, b, c = map(node, "abc")
+    store, token = tmp_path / "store", tmp_path / "token"
+    store.mkdir()
+    founding = "--new-cluster", "--durable", store, "--token-file"
+    joining = "--join", a.start(*founding, token)["join"], "--token-file", token
+    b.start(*joining)
+    for one in (b, a):
+        one.mount.cli("umount", str(one.path))
+    c.start(*founding, tmp_path / "other")
+    error = b.start(*joining, status=1)["error"]
+    assert "has no token of that cluster" in error and "recover-quorum" not in error
