@@ -283,7 +283,10 @@ class Membership:
             except BadRecord as error:
                 log.error("ignoring a node: %s", error)
         for name in self.members.keys() - members.keys():
-            log.warning("node %s left the cluster or died", name)
+            if self.members[name].leaving and not self.members[name].is_dead:
+                log.info("node %s left the cluster, as it had announced", name)
+            else:
+                log.warning("node %s left the cluster or died", name)
         if self._node in self.members.keys() - members.keys():
             self._was_removed.set()
         for name in members.keys() - self.members.keys():

@@ -15,6 +15,7 @@ import click
 import msgspec
 
 from fs.checkpoints.formats import has_format
+from fs.checkpoints.names import ASIDE
 from fs.checkpoints.records import MAX_FILES, too_many_files
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.contents import UNREADABLE
@@ -303,12 +304,15 @@ def safety_text(safety: Safety) -> str:
     return "parts of it are only in the memory of one node: incomplete if that node reboots"
 
 
-def _kept_in(safety: Safety) -> str:
+def _kept_in(safety: Safety, name: str = "") -> str:
     """Says in a few words where the least safe file of a row is."""
     if safety.store == "durable":
         return "store"
     is_here = safety.here_files == safety.files and not safety.replicas
     nodes = 1 if safety.copies is None else safety.copies
+    if not nodes and safety.lost_files and name == ASIDE:
+        # a save is moved there because it has lost a file, so this is no new loss
+        return "undone saves, not all whole"
     if not nodes:
         return "nowhere: files are lost" if safety.lost_files else "no node that answers"
     place = f"{nodes} nodes" if nodes > 1 else "this node only" if is_here else "one node only"
@@ -324,7 +328,7 @@ def _shown_name(row: ListRow) -> str:
 
 def _print_rows(rows: list[ListRow]) -> None:
     cells = [
-        [*_cells(row, row.safety)[:3], _kept_in(row.safety), _shown_name(row)]
+        [*_cells(row, row.safety)[:3], _kept_in(row.safety, row.name), _shown_name(row)]
         if row.safety is not None
         else ["", "", "", "", _shown_name(row)]
         for row in rows

@@ -146,14 +146,17 @@ def test_a_failing_store_is_not_blamed_on_a_rule(make_mount, disk):
 
 
 def test_a_row_is_kept_where_its_least_safe_file_is():
-    def kept_in(*files):
+    def kept_in(*files, name="run"):
         report = FileReport(b"f", "file", 1, 9, 4096, 1, 0, 1, "local", store="local", replicas=1)
-        return _kept_in(safety_of(msgspec.structs.replace(report, **each) for each in files))
+        return _kept_in(safety_of(msgspec.structs.replace(report, **each) for each in files), name)
 
     stored = {"durable": True, "store": "durable", "replicas": 0}
     assert kept_in({}, stored) == "2 nodes, upload next"
     assert kept_in({}, {"replicas": 0}) == "this node only, upload next"
-    assert "lost" in kept_in({}, {"state": "lost", "memory_bytes": 0, "replicas": 0})
+    lost = {"state": "lost", "memory_bytes": 0, "replicas": 0}
+    assert "lost" in kept_in({}, lost)
+    assert kept_in({}, lost, name=".ckptfs-aside") == "undone saves, not all whole"
+    assert kept_in({}, name=".ckptfs-aside") == "2 nodes, upload next"
 
 
 def test_only_a_directory_below_the_mountpoint_is_a_run(mount):

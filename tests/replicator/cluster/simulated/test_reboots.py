@@ -204,6 +204,23 @@ def test_rebooted_node_takes_its_lease_back_at_once():
     run(story, lease_s=120.0)
 
 
+@pytest.mark.parametrize("is_orderly", [True, False])
+def test_only_an_unannounced_end_is_logged_as_a_death(is_orderly):
+    async def story(cluster):
+        _, _, c = await three_nodes(cluster)
+        await c.write("data", b"weights")
+        if is_orderly:
+            assert not await shut_down(c)
+        else:
+            c.power_off()
+        await cluster.sleep(3 * LEASE_S)
+        lines = [line for line in cluster.log if "node c left the cluster" in line]
+        assert is_orderly or lines
+        assert all(("died" in line) != is_orderly for line in lines)
+
+    run(story, has_store=True)
+
+
 def test_live_node_keeps_its_name():
     async def story(cluster):
         a, _, _ = await three_nodes(cluster)
