@@ -36,3 +36,8 @@ def test_life_of_a_job_names_each_part_of_run() -> None:
     paths += re.findall(r"`mount/run/([\w/]+\.py)`", page)
     parts = {path.relative_to(top).parts[0] for path in top.rglob("[a-z]*.py")}
     assert {path.partition("/")[0] for path in paths} == parts
+
+
+def test_the_usual_case_comes_first_and_fits_on_a_screen() -> None:
+    first = (REPO_ROOT / "docs/guarantees.md").read_text().split("\n## ")[1]
+    assert first.startswith("The usual case") and len(first.split()) <= 350

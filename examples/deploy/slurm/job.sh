@@ -28,6 +28,9 @@ if [[ $(torchrun --help) != *TORCH_ELASTIC_SHUTDOWN_TIMEOUT* ]]; then
     echo "warning: this torchrun always kills its ranks 30 s after SIGTERM; save within that time, or upgrade torch" >&2
 fi
 
+# A node that is silent for a minute counts as dead. Otherwise ckptfs waits for it until Slurm ends the step.
+export CKPTFS_LEASE_S=${CKPTFS_LEASE_S:-60}
+
 # Slurm takes a lost node out of the job, but does not update the variables of this script.
 job() { SLURM_TIME_FORMAT=%s squeue --noheader --jobs "$SLURM_JOB_ID" --Format "$1:"; }
 on_nodes() { srun --nodes "$1" --ntasks "$1" --relative 0 "${@:2}"; }
