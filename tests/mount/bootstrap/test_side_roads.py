@@ -178,6 +178,7 @@ def test_a_failed_start_invites_no_node(node, fake_etcd):
     fake_etcd("3.4.23", "echo 'panic: broken'")
     a = node("a")
     words = [harness.RUN_CKPTFS, "mount", a.path, *a.options, "--new-cluster", "--foreground"]
+    words.remove("--json")
     env = a.mount.env | {"PATH": os.environ["PATH"]}
     done = subprocess.run(
         [sys.executable, *words], env=env, capture_output=True, text=True, timeout=PROGRAM_S
