@@ -7,6 +7,7 @@ If no argument chooses tests, only the short tier runs (tests/tiers.txt).
 If a program or a privilege is missing, the test is skipped with the reason. With CI=true, every skipped test fails,
 unless it needs the git history.
 A traceback in the log of a daemon fails the test, unless it matches the marker `expects_traceback(pattern)`.
+A failed test leaves its evidence in build/failures (tests.support.evidence).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import pytest
 
 from tests.fs.posix import places
 from tests.fs.posix.lib import end_children
-from tests.support import harness
+from tests.support import evidence, harness
 from tests.support.disk import Disk
 from tests.support.harness import Mount
 from tests.support.parts import Shard
@@ -87,6 +88,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(evidence)
     if hasattr(config, "workerinput"):  # one of several processes
         harness.separate_mounts()
     if config.getoption("--long"):

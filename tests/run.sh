@@ -12,7 +12,7 @@
 #     ./tests/run.sh --kubernetes [PART...]          the Helm chart on real kubelets (docs/kubernetes.md)
 #
 # Installs missing system packages, and Python packages into a virtual environment. A second run installs nothing and
-# needs no network. Fails if the tests leave a mount or a process behind.
+# needs no network. Fails if the tests leave a mount or a process behind. A failed test leaves its logs in build/failures.
 #
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
 #   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
@@ -364,6 +364,7 @@ if ! python -c 'from tests.upgrade.installing import has_history; raise SystemEx
     echo "They are skipped, or upgrade from this version to itself. To run them, use a full clone that you own."
 fi
 for name in "${failed[@]}"; do echo "FAILED: $name"; done
+sed -n 's|.*kept in \(/.*/build/failures/.*\)|EVIDENCE: \1|p' "$work/pytest.log" | sort -u
 grep -sE '^=*.* in [0-9.]+s( \([0-9:]+\))?( =+)?$' "$work/pytest.log" || true
 echo "${part:-this run} took $((SECONDS / 60)) min $((SECONDS % 60)) s"
 ((${#failed[@]} == 0)) || exit 1

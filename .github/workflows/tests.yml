@@ -24,3 +24,9 @@ jobs:
           persist-credentials: false
       # The path chooses both the short tier and the rest.
       - run: sudo --preserve-env=CI ./tests/run.sh tests --shard=${{ matrix.shard }}/${{ strategy.job-total }}
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v6
+        with:
+          name: failures-${{ matrix.shard }}-${{ github.run_attempt }}
+          path: build/failures
+          if-no-files-found: ignore # lint has failed

@@ -124,7 +124,6 @@ def make_cluster(request: pytest.FixtureRequest) -> Iterator[Callable[[EtcdClust
 
     yield make
     for maker in made:
-        maker.show_logs()
         maker.close()
 
 

@@ -31,6 +31,7 @@ from mount.protocol import client
 from mount.system.arena import WANTS_HUGE_PAGES
 from mount.system.run_dir import RunDir
 from tests.mount.control.lib import request_of
+from tests.support import daemon_logs
 from tests.support.forking.warm_python import REPO_ROOT, Script
 from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
@@ -43,6 +44,15 @@ BASE_PREFIX = "cfs-"
 MNT_DETACH = 2
 CLONE_NEWNS = 0x20000
 UMOUNT_S = 15.0  # then the daemons of a test that has ended are killed
+# below the base of a mount: those of its daemons, of the etcd that they start, and of the tests' own programs
+LOGS = (
+    "run/*/log",
+    "run.state/etcd.log",
+    "run/.jobs/*/etcd.log",
+    "deleted-logs/*",
+    "log",
+    "output",
+)
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _live: list[Mount] = []
@@ -175,6 +185,7 @@ class Mount:
             "PYTHONPATH": str(REPO_ROOT),
             **env,
             "CKPTFS_RUN_DIR": str(self.run_dir),
+            daemon_logs.COPIES_VARIABLE: str(base / "deleted-logs"),
         }
         self.closed = False
         # prepended to each command, for example to run it in a container
@@ -219,6 +230,7 @@ class Mount:
         path.mkdir()
         mount = cls(base, path, lane, f"t{prepared_count}", env or {})
         _live.append(mount)
+        daemon_logs.watch(base, *LOGS)
         return mount
 
     def mount(self, size: str = "1GiB", extra_args: Sequence[str] = ()) -> None:
@@ -238,6 +250,8 @@ class Mount:
         """Runs `ckptfs ARGS`. Output goes to files, because a daemon that keeps a pipe open would hang the test."""
         if "umount" in args:
             self.collect_tracebacks()  # the log may be deleted
+            if self.prefix:  # such a command makes no copy
+                daemon_logs.remember(self.base)
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             process = self._start_command(args, out, err)
             try:
@@ -387,6 +401,7 @@ class Mount:
                 "umount", str(self.path), "--force", "--discard", check=False, timeout=UMOUNT_S
             )
         self.collect_tracebacks()
+        daemon_logs.release(self.base)
         _take_apart(self.base, self.path, deadline)
         if self in _live:
             _live.remove(self)

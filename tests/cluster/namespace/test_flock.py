@@ -35,7 +35,6 @@ def paths(etcd, cluster, request):
     """The same new name on both nodes."""
     yield [mount.path / request.node.name for mount in cluster.mounts]
     end_children()
-    cluster.show_logs()
 
 
 @pytest.fixture

@@ -40,7 +40,6 @@ def paths(etcd, cluster, request):
     """The same new name on all nodes."""
     yield [mount.path / request.node.name for mount in cluster.mounts]
     end_children()
-    cluster.show_logs()
 
 
 def ofd(fd, kind=fcntl.F_WRLCK, command=fcntl.F_OFD_SETLK):

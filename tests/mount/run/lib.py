@@ -9,7 +9,7 @@ import re
 import signal
 from pathlib import Path
 
-from tests.support import harness
+from tests.support import daemon_logs, harness
 from tests.support.forking.warm_python import Script
 from tests.support.harness import Mount
 from tests.support.waiting import PROGRAM_S, wait_until
@@ -91,6 +91,7 @@ class JobSite:
         self.config.touch()
         self.nodes: dict[str, Mount] = {}
         self.tasks: list[Task] = []
+        daemon_logs.watch(base, "output-*")
 
     def start(self, script: str, *options: str, node: str = "a", **variables: object) -> Task:
         if node not in self.nodes:
@@ -172,12 +173,10 @@ class JobSite:
         return left
 
     def close(self) -> None:
-        for task in self.tasks:
-            print(task.output)
+        daemon_logs.release(self.base)
         for node in self.nodes.values():
             for run in node.run_dir.glob("job-*"):
                 node.name = run.name
-                print(node.log())
                 default = Path(f"/tmp/ckptfs-{os.getuid()}", run.name)
                 harness.detach(str(default))
                 with contextlib.suppress(FileNotFoundError):

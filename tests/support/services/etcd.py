@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
+from tests.support import daemon_logs
 from tests.support.services.rgw import free_ports
 from tests.support.waiting import DEADLINE_S, PROGRAM_S, wait_until
 
@@ -173,6 +174,7 @@ class EtcdCluster:
         self._base = base
         self._certificates = certificates
         self._scheme = "etcd" if certificates is None else "etcds"
+        daemon_logs.watch(base, "*/log", "proxy.log")
         ports = free_ports(2 * count)
         self.members = [
             Member(
@@ -249,4 +251,5 @@ class EtcdCluster:
         """Kills every process and removes all files."""
         for member in self.members:
             member.kill()
+        daemon_logs.release(self._base)
         shutil.rmtree(self._base, ignore_errors=True)

@@ -30,6 +30,7 @@ import botocore.loaders
 import botocore.session
 from botocore.config import Config
 
+from tests.support import daemon_logs
 from tests.support.waiting import DEADLINE_S
 
 COMMANDS = ("ceph", "ceph-mon", "ceph-osd", "monmaptool", "radosgw", "radosgw-admin")
@@ -106,6 +107,7 @@ class Rgw:
 
     def __init__(self, base: Path, certificates: Path | None, address: str = "") -> None:
         self.base = base
+        daemon_logs.watch(base, "run/*.out", "run/*.log")
         self._address = address
         self._certificates = certificates
         self.access_key = "AKIACKPTFSTESTS00000"
@@ -214,6 +216,7 @@ class Rgw:
         for process in self._processes:
             process.wait(DEADLINE_S)
         self._processes.clear()
+        daemon_logs.release(self.base)
         shutil.rmtree(self.base, ignore_errors=True)
 
     # starting
