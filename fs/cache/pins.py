@@ -167,8 +167,10 @@ class HeldVersions:
         with contextlib.suppress(OSError), arena.opened(node, os.O_RDONLY) as fd:
             size_bytes = arena.fstat(fd).st_size
             async with arena.new_contents(size_bytes) as new:
-                if places.file_of(new) or size_bytes < arena.space().free_bytes // 2:
-                    await run_in_thread(_copy_file, fd, places.open(new, os.O_WRONLY))
+                with arena.room_for_copy(0 if places.file_of(new) else size_bytes, 2) as fits:
+                    if fits:
+                        await run_in_thread(_copy_file, fd, places.open(new, os.O_WRONLY))
+                if fits:
                     await places.sync(new)
                     for version in self.of_file(node):
                         self._remove(version)
@@ -377,6 +379,9 @@ class Pins:
 
     def _copy(self, pin: Pin) -> None:
         """Gives a pin its own copy of the contents. If that fails, they are lost."""
+        if self.arena.breaks_promise(pin.attr.size):
+            pin.is_lost = True
+            return
         try:
             copy = self.arena.new_unnamed()
         except OSError:

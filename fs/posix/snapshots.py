@@ -283,7 +283,10 @@ class OpenSnapshots:
         need_bytes = min(attr.size, attr.blocks * BLOCK_BYTES)
         with contextlib.suppress(OSError):
             async with arena.new_contents(need_bytes) as name:
-                if arena.places.file_of(name) or need_bytes < arena.space().free_bytes // 2:
+                is_on_disk = arena.places.file_of(name)
+                with arena.room_for_copy(0 if is_on_disk else need_bytes, 2) as fits:
+                    if not fits:
+                        return False
                     fd = arena.places.open(name, os.O_RDWR)
                     try:
                         await run_in_thread(copy_sparse, pin.fd, fd, attr.size)

@@ -4,6 +4,7 @@ Invariants:
 - The kernel writes to a file directly (passthrough) only if the arena has space for the expected size of this file
   and of all other passthrough writers, and for the replicas that are being received, because such writes cannot be
   delayed. All other writes go through the worker, which can delay them until there is space.
+  That space stays promised: copies of contents leave it free (`Arena.breaks_promise`).
 - Delayed writers get space in the order in which they opened their files. A later writer leaves free the space that
   earlier ones are still expected to need. One of them can therefore always finish, so that its file becomes durable
   and is evicted, however many writers fill the arena.
@@ -118,6 +119,7 @@ class Admission:
         self._free_bytes = self._size_bytes = 0
         self._updated_s = self._freeing_until_s = float("-inf")
         self._fresh_s = SLOW_FRESH_S if self._arena.has_size_limit else FRESH_S
+        self._arena.promised_bytes = self._promised_bytes
 
     # opens
 
@@ -180,6 +182,7 @@ class Admission:
 
         A file without a prediction must leave the same amount free for writers that can be delayed.
         """
+        writer.opened_s = writer.grew_s = time.monotonic()  # it was not idle while its open waited
         own_bytes = self._expected_of(ino, writer, uses_passthrough=True)
         if writer.predicted is None:
             own_bytes *= 2
@@ -451,13 +454,22 @@ class Admission:
             if ino == except_ino:
                 came_before = False
                 continue
-            is_moved_by_kernel = self._owner.uses_passthrough(ino)
-            uses_passthrough = (
-                writer.uses_passthrough if is_moved_by_kernel is None else is_moved_by_kernel
-            )
+            uses_passthrough = self._uses_passthrough(ino, writer)
             if uses_passthrough or came_before or not earlier_only:
                 total += self._expected_of(ino, writer, uses_passthrough=uses_passthrough)
         return total
+
+    def _promised_bytes(self) -> int:
+        """Returns how much the writers that cannot be delayed may still write."""
+        return sum(
+            self._expected_of(ino, writer, uses_passthrough=True)
+            for ino, writer in self._writers.items()
+            if self._uses_passthrough(ino, writer) and self._open_files.has_writers(ino)
+        )
+
+    def _uses_passthrough(self, ino: int, writer: _Writer) -> bool:
+        is_moved_by_kernel = self._owner.uses_passthrough(ino)
+        return writer.uses_passthrough if is_moved_by_kernel is None else is_moved_by_kernel
 
     def _expected_of(self, ino: int, writer: _Writer, *, uses_passthrough: bool) -> int:
         """Returns how much a writer may still write. The estimate is high for passthrough, which cannot be delayed."""
