@@ -95,12 +95,20 @@ def test_each_byte_leaves_the_store_once(site, store, writer):
         node: f"cksum last/model.pt last/rank_{rank}.pt"
         for node, rank in zip("abc", "120", strict=True)
     }
-    tasks = start(site, loads)
+    scripts = {node: f"{load}; echo loaded; await end" for node, load in loads.items()}
+    tasks = start(site, scripts)
     assert [prefetched(task)[::2] for task in tasks] == [(57, "done")] * 3
     fetched = store.read_bytes - before
     assert 91 * MIB <= fetched < 99 * MIB  # the store's kernel reads beyond each part
-    assert finish(site, tasks) == [bare(store.on_server, load) for load in loads.values()]
+    site.flag("go")
+    for task in tasks:
+        task.until_printed("loaded")
     assert store.read_bytes - before == fetched
+    site.flag("end")
+    expected = [f"{bare(store.on_server, load)}loaded\n" for load in loads.values()]
+    assert finish(site, tasks) == expected
+    # To name the newest checkpoint, a job's last line reads the headers of files that its node has not opened.
+    assert store.read_bytes - before - fetched < MIB
 
 
 @long
