@@ -173,7 +173,7 @@ class Changes:
         if file.was_read and not file.is_summarised and not self.is_emptied(ino):
             before = read(fd, offset, len(data))
         done = os.pwrite(fd, data, offset)
-        before = before and xxh3_64_digest(before[:done])
+        before = before and xxh3_64_digest(before[:done]) + xxh3_64_digest(data[:done])
         self.add(ino, Step(StepKind.WRITE, offset, offset + done, before=before))
         return done
 
@@ -332,13 +332,13 @@ class Changes:
             self._forget(ino, file, generation)
 
     @contextlib.asynccontextmanager
-    async def renewing_base(self, ino: int) -> AsyncIterator[None]:
-        """Copies a file that wants a base before it is published. The copy becomes its base afterwards."""
+    async def renewing_base(self, ino: int) -> AsyncIterator[int | None]:
+        """Yields a copy of a file that wants a base, before it is published. The copy becomes its base afterwards."""
         file = self._files.get(ino) or _ChangedFile()
         close = file.closes = file.closes + 1
         base_fd = await self._copy(ino) if file.wants_base else None
         try:
-            yield
+            yield base_fd
             if self._files.get(ino) is file and close > file.base_close:
                 file.base_fd, base_fd, file.base_close = base_fd, file.base_fd, close
         finally:
@@ -418,8 +418,13 @@ class Changes:
 
     async def _copy(self, ino: int) -> int | None:
         arena = self._arena
-        with contextlib.suppress(OSError), contextlib.ExitStack() as unless_done:
-            if arena.used_bytes(ino) * BASE_SHARE <= arena.space().free_bytes:
+        with (
+            contextlib.suppress(OSError),
+            contextlib.ExitStack() as stack,
+            contextlib.ExitStack() as unless_done,
+        ):
+            room = arena.room_for_copy(arena.used_bytes(ino), BASE_SHARE)
+            if stack.enter_context(room):
                 arena.drafts.add(copy := arena.new_unnamed())
                 unless_done.callback(self._close, copy)
                 with arena.opened(ino, os.O_RDONLY) as fd:

@@ -4,7 +4,9 @@ write(2) gives exact ranges, zeros included, and the later close wins where they
 So a run of dirty pages counts as one slice, from its first changed byte to its last, and must have no other writer.
 The exception is rows or columns that ranks fill in a new array (`_Stripes`).
 
-Invariant: the two versions are only read, so their writers may continue.
+Invariants:
+- The two versions are only read, so their writers may continue.
+- A merge may therefore publish bytes that were written after its start. The next merge knows them as this node's own.
 """
 
 from __future__ import annotations
@@ -45,8 +47,9 @@ class StepKind(enum.IntEnum):
 class Step(NamedTuple):
     """One change of the bytes from *start* to *stop*.
 
-    *before*: the checksum of the earlier bytes of a WRITE, if its writer may have read them. For a STORE, that of each
-    page, or nothing if all were zeros. *head*, *tail*: the unchanged bytes at the two ends of a STORE, up to a page.
+    *before*: the checksums of the earlier and the new bytes of a WRITE, if its writer may have read the file. For a
+    STORE, that of each earlier page, or nothing if all were zeros. *head*, *tail*: the unchanged bytes at the two ends
+    of a STORE, up to a page.
     """
 
     kind: StepKind
@@ -121,10 +124,17 @@ def merge_last_slice(edit_fd: int, target_fd: int) -> bool:
     return merge([Step(StepKind.EMPTY), Step(StepKind.WRITE, start, size)], edit_fd, target_fd)
 
 
-def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None = None) -> bool:
+def merge(
+    steps: list[Step],
+    edit_fd: int,
+    target_fd: int,
+    base_fd: int | None = None,
+    next_base_fd: int | None = None,
+) -> bool:
     """Applies an edit to a copy of the newest version. Returns whether that has changed. Raises Conflict, OSError.
 
-    *base_fd*: the contents before the edit, if *steps* lacks its writes.
+    *base_fd*: the contents before the edit, if *steps* lacks its writes. *next_base_fd*: the same for the next merge.
+    It is a copy from before this call, and gets the bytes that are merged.
     """
     emptied = (at + 1 for at, step in enumerate(steps) if step.kind == StepKind.EMPTY)
     after_emptying = max(emptied, default=0)
@@ -177,6 +187,8 @@ def merge(steps: list[Step], edit_fd: int, target_fd: int, base_fd: int | None =
             if union[part] != other[part]:
                 _write(target_fd, union[part], page + part.start)
                 has_news = True
+            if next_base_fd is not None:
+                _write(next_base_fd, own[part], page + part.start)
     stripes.require_pattern()
     return has_news
 
@@ -242,7 +254,7 @@ def _require_current_reads(steps: list[Step], edit_fd: int, newest_fd: int) -> N
     for kind, start, stop, _, _, before in steps:
         is_first = (start, stop) in seen or not touched.overlaps(start, stop)
         if kind == StepKind.WRITE and before and is_first:
-            seen.setdefault((start, stop), set()).add(before)
+            seen.setdefault((start, stop), set()).update((before[:HASH_BYTES], before[HASH_BYTES:]))
         if kind in (StepKind.WRITE, StepKind.STORE):
             touched.add(start, stop)
     for (start, stop), hashes in seen.items():

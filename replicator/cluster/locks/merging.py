@@ -103,9 +103,12 @@ class Merger:
         else:
             if not (self._changes.sees_writes(node) or self._is_appended(node)):
                 self._changes.want_base(node)
-            async with self._turn(self._inodes.ino(node)), self._changes.renewing_base(node):
+            async with (
+                self._turn(self._inodes.ino(node)),
+                self._changes.renewing_base(node) as next_base_fd,
+            ):
                 left_s = WAIT_S  # a wait for etcd or another node does not count
-                while not await self._try(node):
+                while not await self._try(node, next_base_fd):
                     if (left_s := left_s - RETRY_S) < 0:
                         log.error("cannot merge inode %d yet: another node keeps writing it", node)
                         raise FsError(errno.EIO)
@@ -150,7 +153,7 @@ class Merger:
         attr = self._observe(node)
         return attr._replace(version=self._catalog.next_version(attr.version))
 
-    async def _try(self, node: int) -> bool:
+    async def _try(self, node: int, next_base_fd: int | None) -> bool:
         """Returns False if the newest version has changed meanwhile, or is changing."""
         await self._files.read_record(node)
         with contextlib.suppress(EditOvertaken):  # another descriptor may have settled the matter
@@ -180,7 +183,7 @@ class Merger:
                     return False  # its successor can be kept aside
             if decide_close(close) is Publication.MERGE:
                 try:
-                    await self._merge(node, newest.ino)
+                    await self._merge(node, newest.ino, next_base_fd)
                     return True
                 except EditOvertaken:
                     return False
@@ -202,7 +205,7 @@ class Merger:
 
     # merging
 
-    async def _merge(self, node: int, newest_node: int) -> None:
+    async def _merge(self, node: int, newest_node: int, next_base_fd: int | None) -> None:
         """Publishes the union of an edit and the newest version. Raises Conflict, EditOvertaken, OSError."""
         base, edit, newest = (
             self._base_of(node),
@@ -217,7 +220,7 @@ class Merger:
         added_bytes = edit.size - base.size if self._is_appended(node) else 0
         async with self._new_node(newest, max(edit.size, newest.size + added_bytes)) as target:
             with self._arena.changing(target), self._arena.opened(target) as target_fd:
-                has_news = await self._fill(target_fd, base, edit, newest)
+                has_news = await self._fill(target_fd, base, edit, newest, next_base_fd)
             if has_news or self._open_files.has_writers(newest.ino):
                 await self._arena.places.sync(data_name(target))
                 # by this mtime, the next worker tells the union from its two sources
@@ -235,7 +238,9 @@ class Merger:
                     await self._vfs.setattr(target, Change(mtime_ns=edit.mtime_ns), Op(0, 0))
             self._note_merged(edit._replace(version=base.version))
 
-    async def _fill(self, target_fd: int, base: Attr, edit: Attr, newest: Attr) -> bool:
+    async def _fill(
+        self, target_fd: int, base: Attr, edit: Attr, newest: Attr, next_base_fd: int | None
+    ) -> bool:
         """Writes the union to an empty file. Returns whether it differs from the newest version."""
         node, steps = edit.ino, self._changes.steps(edit.ino)
         with (
@@ -251,7 +256,7 @@ class Merger:
                     return await run_in_thread(merge_last_slice, edit_fd, target_fd)
                 with self._contents_of(base) as base_fd:
                     return await run_in_thread(
-                        lambda: merge(decode(steps), edit_fd, target_fd, base_fd)
+                        lambda: merge(decode(steps), edit_fd, target_fd, base_fd, next_base_fd)
                     )
             except Conflict as conflict:
                 if await run_in_thread(is_equal, edit_fd, newest_fd):

@@ -1,12 +1,15 @@
 """Ranks on several nodes fill one file, in random orders. Merges and copies take time, so others overtake them."""
 
+import contextlib
 import itertools
 import os
 import random
+from mmap import PAGESIZE
 
 import pytest
 import trio
 
+from fs.metadata.catalog import EditRefused
 from fs.posix import locked_files
 from fs.threads import run_in_thread
 from fs.types import FH_INO_MASK, Change
@@ -125,3 +128,75 @@ def fill(seed, monkeypatch):
 )
 def test_no_slice_is_lost_or_set_aside(seed, monkeypatch):
     assert fill(seed, monkeypatch) == ([], [])
+
+
+@pytest.mark.parametrize("lane", ["plain", "passthrough"])
+@pytest.mark.parametrize("moment", ["before the steps", "before the merge", "after the merge"])
+@pytest.mark.parametrize(
+    ("kinds", "trespasses"),
+    [
+        *itertools.product(("write write", "write store", "store store"), (False, True)),
+        ("store write", False),
+    ],
+)
+def test_a_write_during_a_merge_is_no_false_conflict(monkeypatch, lane, moment, kinds, trespasses):
+    """A rank fills its half of a page three times. The second time, its node is merging for another rank."""
+    half, (during, after) = PAGESIZE // 2, kinds.split()
+
+    async def story(cluster):
+        here, there = await cluster.add(), await cluster.add()
+        await here.write("f", b"0" * PAGESIZE)
+        vfs = here.parts.vfs
+        node = (await here.stat("f")).ino
+        if lane == "passthrough":
+            vfs.changes.in_passthrough.add(node)  # a reader has it open
+        fh = await here._call(lambda: here.parts.locks.open(node, os.O_RDWR, ROOT))
+        if lane == "plain":
+            vfs.open_files.plain_writers.add(node, "edited")
+        vfs.changes.note_read(node)
+
+        def put(kind, byte):
+            with vfs.arena.opened(node) as fd:
+                rest = os.pread(fd, half, half) if kind == "store" else b""
+                if lane == "plain":
+                    vfs.changes.pwrite(node, fd, byte * half + rest, 0, is_mapped=kind == "store")
+                else:
+                    os.pwrite(fd, byte * half, 0)
+            vfs.arena.touch(node)
+
+        async def edit_there(data, offset):
+            other = await open_file(there)
+            write(there, other, data, offset)
+            await there.close_file(other)
+
+        merger, merge = merging.Merger._merge, merging.merge
+
+        def reach(now):
+            if now == moment:
+                put(during, b"2")
+
+        async def merge_late(*arguments):
+            reach("before the steps")
+            await merger(*arguments)
+
+        def merge_between(*arguments):
+            reach("before the merge")
+            has_news = merge(*arguments)
+            reach("after the merge")
+            return has_news
+
+        await edit_there(b"a" * half, half)
+        put("write", b"1")
+        with monkeypatch.context() as patch:
+            patch.setattr(merging.Merger, "_merge", merge_late)
+            patch.setattr(merging, "merge", merge_between)
+            await here.worker.call(vfs.fsync, fh)
+        put(after, b"3")
+        await edit_there(b"b" * half, half - trespasses)
+        with pytest.raises(EditRefused) if trespasses else contextlib.nullcontext():
+            await here.close_file(fh)
+        if not trespasses:
+            assert await there.read("f") == b"3" * half + b"b" * half
+            assert await there.listdir("") == ["f"]
+
+    run(story)
