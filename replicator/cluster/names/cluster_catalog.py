@@ -2,6 +2,7 @@
 
 Invariants:
 - A new file is visible to other nodes after the first close, fsync or rename. O_EXCL and mkdir have one winner.
+- A call that removes or renames a directory returns when no other node finds it under its old name.
 - A request that the kernel sends again after a crash of the worker is not executed twice.
 """
 
@@ -29,9 +30,12 @@ from replicator.cluster.names.name_reader import NameReader
 from replicator.cluster.names.offline.etcd_access import EtcdAccess, PeerListings
 from replicator.cluster.names.records import (
     Place,
+    Record,
+    View,
     replace,
 )
 from replicator.cluster.names.scans import Scans
+from replicator.cluster.names.subscriptions import Subscriptions, heads_of
 from replicator.cluster.names.transactions import NO_OP, Transactions
 from replicator.cluster.names.unlisted import ImportNames, UnlistedDirectories
 from replicator.cluster.names.versions import next_version
@@ -72,6 +76,7 @@ class ClusterCatalog:
         local: LocalCatalog,
         holders: HolderChooser,
         rights: LogRights,
+        subscriptions: Subscriptions,
         calls: PendingCalls,
         *,
         read_timeout_s: float,
@@ -82,6 +87,7 @@ class ClusterCatalog:
     ) -> None:
         self._transactions = transactions
         self._namespace = namespace
+        self._subscriptions = subscriptions
         self._cache = inodes.cache
         self._inodes = inodes
         self._local = local
@@ -94,7 +100,9 @@ class ClusterCatalog:
 
         self.unchanged_s = rights.unchanged_s
         self.note_append, self.logs_with_rights = rights.note_append, rights.logs
-        self.reader = reader = NameReader(access, transactions, inodes, rights, calls, cache_s)
+        self.reader = reader = NameReader(
+            access, transactions, inodes, rights, subscriptions, calls, cache_s
+        )
         self.read_names, self.scan, self.refresh = reader.listed, reader.scan, reader.refresh
         self._scans = Scans(access, reader, inodes, calls)
         self.open_directory = self._scans.open_directory
@@ -322,6 +330,7 @@ class ClusterCatalog:
     @_unless_executed
     async def rmdir(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if (done := await self._executed(op)) is not None:
+            await self._announce_again([(parent, name)], done)
             return self._attr(done)
         place = self.reader.directory_to_change(parent), name
         await self._import_at((parent, name), is_deep=False)
@@ -329,10 +338,31 @@ class ClusterCatalog:
         return await self._remove(place, now_ns, op, is_dir=True)
 
     async def _remove(self, place: Place, now_ns: int, op: Op, *, is_dir: bool) -> Attr | None:
-        removed = await self.access.change(
+        return await self._take_names(
             lambda view: self._namespace.remove(view, place, now_ns, is_dir=is_dir), op
         )
-        return self._attr(removed.ino)
+
+    async def _take_names(self, change: Callable[[View], Record | None], op: Op) -> Attr | None:
+        """Executes a removal or a rename, and tells the nodes that cache the names. Returns the inode that it drops."""
+
+        def decide(view: View) -> tuple[View, list[Place], Record | None]:
+            dropped = change(view)
+            lost = {place: old.ino for place, old in view.lost_names().items() if old.is_dir}
+            view.asked = heads_of(lost, lost.values())
+            return view, list(lost), dropped
+
+        view, places, dropped = await self.access.change(decide, op)
+        if view.asked and view.answer != [] and not self.is_offline:
+            with self._index.keeping_op(op.op_id):
+                await self._subscriptions.announce(places, view.asked, view.answer)
+        return None if dropped is None else self._attr(dropped.ino)
+
+    async def _announce_again(self, names: list[LocalPlace], dropped: InodeNumber) -> None:
+        """Tells other nodes of a change that an earlier worker has made. It may have died before it did."""
+        places = [(self._inodes.ino(parent), name) for parent, name in names]
+        moved = [record.ino for record in map(self._cache.name, places) if record is not None]
+        if not self.is_offline:
+            await self._subscriptions.announce(places, heads_of(places, [dropped, *moved]), None)
 
     def _require_no_hidden(self, place: Place) -> None:
         """Raises FsError ENOTEMPTY if a directory has files that only this node knows."""
@@ -346,6 +376,7 @@ class ClusterCatalog:
     ) -> Attr | None:
         """Renames a file or directory; returns the new attributes of the inode whose name was replaced, or None."""
         if (done := await self._executed(op)) is not None:
+            await self._announce_again([source, destination], done)
             return self._attr(done) if done else None
         old_place = self.reader.directory_to_change(source[0]), source[1]
         new_place = self.reader.directory_to_change(destination[0]), destination[1]
@@ -356,10 +387,9 @@ class ClusterCatalog:
             if (hidden := self._hidden(place)) is not None:
                 await self._publish_open(self._open_files.observe(hidden))
         self._require_no_hidden(new_place)
-        replaced = await self.access.change(
+        return await self._take_names(
             lambda view: self._namespace.rename(view, old_place, new_place, flags, now_ns), op
         )
-        return None if replaced is None else self._attr(replaced.ino)
 
     # contents and attributes
 

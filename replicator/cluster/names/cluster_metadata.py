@@ -36,6 +36,7 @@ from replicator.cluster.names.offline.etcd_access import PeerListings
 from replicator.cluster.names.offline.settling import Settler
 from replicator.cluster.names.offline.witness import read_note
 from replicator.cluster.names.records import ROOT_PLACE, Found, decode, name_key
+from replicator.cluster.names.subscriptions import Subscriptions
 from replicator.cluster.names.transactions import Transactions
 from replicator.cluster.names.trimming import Trimmer
 from replicator.cluster.names.unlisted import ImportNames
@@ -119,11 +120,12 @@ class ClusterMetadata:
         self.rights = LogRights(
             self.transactions, inodes, membership, lambda: 0 if self.is_offline else self.settled_ns
         )
+        self.subscriptions = Subscriptions(etcd, self.transactions, inodes, cache_s)
         self.namespace = Namespace(me, inodes.cache.remembered)
         self.settler = Settler(inodes, self.namespace, self.transactions)
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
-            self.transactions, self.namespace, inodes, local, holders, self.rights,
+            self.transactions, self.namespace, inodes, local, holders, self.rights, self.subscriptions,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
             peers=peers, has_lapsed=membership.has_lapsed, import_names=import_names,
         )  # fmt: skip
@@ -180,6 +182,7 @@ class ClusterMetadata:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._refresh_listings)
             nursery.start_soon(self.trimmer.run)
+            nursery.start_soon(self.subscriptions.run)
             if self.transactions.may_wait is not None:
                 nursery.start_soon(self._check_beside, restorer)
             is_started = is_settled = False

@@ -3,6 +3,8 @@
 Invariants:
 - A lookup and an open see every change that was acknowledged before they began, on any node. Only the attributes of a
   directory, and stat() after a listing (also replicator.cluster.names.scans), may be up to *cache_s* old.
+- The name of a directory is cached for as long, but other nodes report its removal
+  (replicator.cluster.names.subscriptions).
 - A lookup reads the name and, in the same request, all directory names above it. If a directory has been replaced, the
   answer is the inode to which the path leads now.
 - A log to which this node has the right is not read. That of another node is recalled before a program sees it.
@@ -36,6 +38,7 @@ from replicator.cluster.names.records import (
     time_key,
     where_key,
 )
+from replicator.cluster.names.subscriptions import Reading, Subscriptions
 from replicator.cluster.names.transactions import KEYS_PER_READ, Transactions
 
 CACHE_S = 1.0
@@ -55,10 +58,12 @@ class NameReader:
         transactions: Transactions,
         inodes: Inodes,
         rights: LogRights,
+        subscriptions: Subscriptions,
         calls: PendingCalls,
         cache_s: float,
     ) -> None:
         self._rights = rights
+        self._subscriptions = subscriptions
         self._access = access
         self._transactions = transactions
         self._inodes = inodes
@@ -77,6 +82,7 @@ class NameReader:
         """Treats all earlier answers as outdated."""
         self._read_s.clear()
         self._listed_s.clear()
+        self._subscriptions.forget()
 
     def _note_time(
         self, table: dict[InodeNumber, float], keys: Iterable[InodeNumber], now_s: float
@@ -110,7 +116,9 @@ class NameReader:
         found = self._index.lookup(directory, name)
         if found is not None:
             if stat.S_ISDIR(found.mode):
-                if self._is_recent(self._read_s, self._inodes.ino(found.ino)):
+                ino = self._inodes.ino(found.ino)
+                is_cached = self._access.is_offline or self._subscriptions.is_cached(ino, directory)
+                if is_cached and self._is_recent(self._read_s, ino):
                     return found
             elif self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino):
                 return found
@@ -205,6 +213,7 @@ class NameReader:
         old_s = now_s - self._cache_s / 2
         described = [ino for ino in above if self._read_s.get(ino, float("-inf")) <= old_s]
         keys = [name_key(each) for each, _ in path]
+        parents = {ino: each[0] for each, ino in path}
         if ROOT_NUMBER in described and place != ROOT_PLACE:
             keys.append(name_key(ROOT_PLACE))  # no path has it
         if place is not None:
@@ -212,19 +221,24 @@ class NameReader:
             existing = self._index.lookup(*place)
             if existing is not None and stat.S_ISDIR(existing.mode):
                 described.append(self._inodes.ino(existing.ino))
+                parents[described[-1]] = place[0]
         if lists:
             keys.append(names_head(directory))
         for ino in described:
             keys += time_key(ino), sub_key(ino)
         was_unlisted = lists and self._cache.is_unlisted(directory)
-        found = await self._transactions.read(keys, lists=lists)
-        await self._access.listings.learn(found)
+        # a subscription is a write in etcd, which the listing of mere files does not need
+        attr = self._index.attr_by_number(directory) if lists else None
+        listed = directory if attr is not None and attr.nlink > 2 else None
+        reading = await self._subscriptions.read(keys, parents, listed, lists=lists)
+        await self._access.listings.learn(found := reading.found)
         for each, ino in path:
             record = self._cache.name(each)
             if record is None or record.ino != ino:
                 self._read_s.clear()
                 return False
         self._note_time(self._read_s, described, now_s)
+        self._subscriptions.cache(reading, parents)
         if lists and not was_unlisted:  # else an import adds names, which a listing must show
             self._note_time(self._listed_s, [directory], now_s)
         head = names_head(directory)
@@ -233,24 +247,29 @@ class NameReader:
                 await let_others_run()
             part = [each.key for each in found[start : start + LEARNED_AT_ONCE]]
             names = [key for key in part if key.startswith(head) and not is_head(key)]
-            await self._read_details(names, described, now_s, recalls=recalls)
+            await self._read_details(names, described, reading, recalls=recalls)
         return True
 
     async def _read_details(
-        self, names: list[bytes], described: list[InodeNumber], now_s: float, *, recalls: bool
+        self, names: list[bytes], described: list[InodeNumber], reading: Reading, *, recalls: bool
     ) -> None:
         """Reads the times of directories, the other names of hard-linked files, and the logs that it *recalls*.
 
-        While etcd is unreachable, changes need these other names.
+        While etcd is unreachable, changes need these other names. *reading*: the answer that had the *names*.
         """
         inos, links, logs = [], [], []
         keys: list[bytes] = []
+        new: dict[InodeNumber, Place] = {}  # directories that the reading has not subscribed to
         for key in names:
             if (record := self._cache.name(place_of(key))) is None:
                 continue
             inos.append(record.ino)
             if record.is_dir and record.ino not in described:
                 keys += time_key(record.ino), sub_key(record.ino)
+                place = place_of(key)
+                self._subscriptions.cache(reading, {record.ino: place[0]})
+                if self._cache_s and not reading.is_covered(record.ino, place[0]):
+                    new[record.ino] = place
             elif record.links > 1 and not self._knows_names_of(record.ino):
                 links.append(record.ino)
             elif recalls and record.right_holder not in (0, self._inodes.me.arena):
@@ -258,12 +277,28 @@ class NameReader:
                 keys.append(key)
         if logs:
             await self._transactions.recalls.recall(logs)
-        await self._read_keys([*keys, *map(where_key, links)])
+        await self._read_directories(new, [*keys, *map(where_key, links)])
         places = {
             place for ino in links for place in (*self._cache.where(ino), *self._cache.places(ino))
         }
         await self._read_keys(map(name_key, places))
-        self._note_time(self._read_s, inos, now_s)
+        self._note_time(self._read_s, inos, reading.began_s)
+
+    async def _read_directories(
+        self, directories: Mapping[InodeNumber, Place], keys: Iterable[bytes] = ()
+    ) -> Reading:
+        """Reads the names of directories and further keys, and caches these names."""
+        parents = {ino: place[0] for ino, place in directories.items()}
+        above = {*parents.values()}
+        # one subscription serves all subdirectories of a directory
+        listed = above.pop() if len(parents) > len(above) == 1 else None
+        reading = await self._subscriptions.read(
+            [*map(name_key, directories.values()), *keys], parents, listed
+        )
+        if reading.found:
+            self._inodes.learn(reading.found)
+        self._subscriptions.cache(reading, parents)
+        return reading
 
     async def read_in(self, directories: Mapping[InodeNumber, Place], name: bytes) -> float:
         """Reads a name in many directories, and those of them that are about to expire. Raises EtcdError.
@@ -274,11 +309,14 @@ class NameReader:
         old_s = now_s - self._cache_s / 2
         old = [ino for ino in directories if self._read_s.get(ino, float("-inf")) <= old_s]
         since_s = min((self._read_s[ino] for ino in directories.keys() - old), default=now_s)
-        keys = [name_key(directories[ino]) for ino in old]
-        keys += (name_key((ino, name)) for ino in directories)
+        renewed = {name_key(directories[ino]): ino for ino in old}
+        keys = [*renewed, *(name_key((ino, name)) for ino in directories)]
         async for part in in_parts(keys, KEYS_PER_READ):
-            await self._read_keys(part)
-            await self._read_details(list(part), [], now_s, recalls=True)
+            reading = await self._read_directories(
+                {renewed[key]: place_of(key) for key in part if key in renewed},
+                [key for key in part if key not in renewed],
+            )
+            await self._read_details(list(part), [], reading, recalls=True)
         return since_s + self._cache_s
 
     def _knows_names_of(self, ino: InodeNumber) -> bool:

@@ -7,6 +7,9 @@
     copy/<ino>/<arena>           the version that this arena has, complete and verified
     inbox/<arena>/<ino>          Record of a file that this arena stores or is to store; links 0: deleted
     _right/<dir>/<ino>           a log at any depth below it, to which a node may have the right; all its directories
+    _subscriber/<dir>/<id>       a node that may cache the name of this directory (cluster.names.subscriptions)
+    _lister/<dir>/<id>           a node that may cache the names in this directory
+    _notice/<arena>/<id>         names that this arena must read again
     object/<arena>/<ino>/<key>   StoredObjectRecord (cluster.schema); the arena is where that version was written
 
 Without the last part, the functions below return a head: the common beginning of all such keys.
@@ -208,6 +211,18 @@ def right_key(directory: InodeNumber, ino: InodeNumber = NO_INODE) -> bytes:
     return b"_right/%016x/" % int(directory) + (b"%016x" % int(ino) if ino else b"")
 
 
+def subscriber_key(directory: InodeNumber) -> bytes:
+    return b"_subscriber/%016x/" % int(directory)
+
+
+def lister_key(directory: InodeNumber) -> bytes:
+    return b"_lister/%016x/" % int(directory)
+
+
+def notice_key(arena: int) -> bytes:
+    return b"_notice/%016x/" % arena
+
+
 def object_key(version: int, ino: InodeNumber = NO_INODE, key: str = "") -> bytes:
     """Returns the key of an object's record. *version*: of the file, or an arena number."""
     head = b"object/%05x/" % arena_of(version) + (b"%016x/" % int(ino) if ino else b"")
@@ -290,6 +305,8 @@ class View:
         self.filled: set[bytes] = set()  # heads of which keys are known
         self.writes: dict[bytes, Any] = {}  # None: delete
         self.cleared: list[bytes] = []  # delete all keys that begin like this
+        self.asked: list[bytes] = []  # heads whose keys the transaction also reads
+        self.answer: list[Kv] | None = None  # these keys, unless the reply was lost
         self.ino = NO_INODE  # the inode that the change is about, for requests that are resent
         # attributes of the inode on this node that go with the change
         self.attr: Attr | None = None
@@ -368,6 +385,14 @@ class View:
                 if not (is_same or (has_name and old.right_holder == arena)):
                     logs.append(old.ino)
         return logs
+
+    def lost_names(self) -> dict[Place, Record]:
+        """Returns the names that no longer lead to their inodes, with the records that they had."""
+        return {
+            place_of(key): old
+            for key, old in self._records.items()
+            if key in self.writes and (self.writes[key] is None or self.writes[key].ino != old.ino)
+        }
 
     def moved_directories(self) -> list[InodeNumber]:
         """Returns the directories that get another name. The rights to all logs below them must end first."""

@@ -205,19 +205,29 @@ class Transactions:
 
         Raises EtcdError.
         """
-        wanted, found = list(keys), []
+        return (await self.read_with(Txn(), keys, lists=lists))[0]
+
+    async def read_with(
+        self, first: Txn, keys: Iterable[bytes], *, lists: bool = False
+    ) -> tuple[list[Found], int]:
+        """Like `read`, but begins with the up to eight operations of *first*. Also returns how many keys those find."""
+        wanted, found, count = list(keys), [], 0
         for start in range(0, len(wanted), KEYS_PER_READ):
-            part, txn = wanted[start : start + KEYS_PER_READ], Txn()
+            part, txn = wanted[start : start + KEYS_PER_READ], Txn() if start else first
             for key in part:
                 self._get(txn, key, PAGE_KEYS if lists else 1)
             result = await self.send(txn)
+            count += sum(result.counts[: -len(part)])
+            result = result._replace(
+                found=result.found[-len(part) :], counts=result.counts[-len(part) :]
+            )
             found += self._found(part, result)
             for key, kvs in zip(part, result.found, strict=True):
                 if len(kvs) == PAGE_KEYS:
                     after, end = kvs[-1].key + b"\0", below(key)[1]
                     rest = await self.read_range(after, end, result.revision)
                     found += [Found.of(kv, result.revision) async for kv in in_slices(rest)]
-        return found
+        return found, count
 
     async def count(self, head: bytes) -> int:
         """Returns how many keys begin with *head*, without reading them. Raises EtcdError."""
@@ -312,6 +322,8 @@ class Transactions:
                 txn.put(key, encode(value))
         for head in view.cleared:
             txn.delete(*below(head))
+        for head in view.asked:
+            txn.get(*below(head))
         return txn
 
     async def _execute(self, learner: Learner, view: View, op: Op, slot: int) -> bool:
@@ -337,6 +349,7 @@ class Transactions:
         self._fault("cluster:after_txn")
         if result.succeeded:
             self._slot_revisions[slot] = result.revision
+            view.answer = [kv for kvs in result.found for kv in kvs]
             learner.applied(view, result.revision, op)
             self._fault("cluster:applied")
             return True

@@ -200,6 +200,11 @@ class ModelClient:
         await self._go()
         return result
 
+    async def grant(self, ttl_s: int) -> int:
+        """Returns a new lease, which never expires."""
+        await self._go()
+        return self._chance.randrange(1, 1 << 60)
+
     async def get(self, key: bytes) -> tuple[Kv, int]:
         """Returns the current value of a key."""
         await self._go()
@@ -241,7 +246,7 @@ class ModelClient:
                 kv
                 for changes in self._model.history[from_revision : upto + 1]
                 for kv in changes
-                if WATCHED[0] <= kv.key < WATCHED[1]
+                if start <= kv.key < end
             ]
             from_revision = upto + 1
             if events:
