@@ -35,11 +35,12 @@ from fs.errors import FsError, not_found
 from fs.metadata.catalog import Catalog, EditOvertaken, EditRefused, SharedCatalog, no_fault
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
-from fs.metadata.usage import USAGE_XATTR, FileUse, usage_of
+from fs.metadata.usage import PREVIEW_XATTR, USAGE_XATTR, FileUse, is_preview, is_unclosed, usage_of
 from fs.posix.changes import Changes
 from fs.posix.leaks import LeakedSaves
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
+from fs.posix.previews import Previews
 from fs.posix.shared_memory import may_be_database
 from fs.posix.slices import Step, StepKind
 from fs.posix.snapshots import OpenSnapshots
@@ -163,6 +164,7 @@ class Vfs:
         self.unclosed = UnclosedFiles(
             index, open_files, written, self, has_copies=cache is not None
         )
+        self.previews = Previews(index, open_files, self)
         self.snapshots = OpenSnapshots(index, open_files, written, self)
         leaks = None if cache is None else LeakedSaves(index, open_files, catalog, written)
         self.writing = Writing(index, open_files, self, leaks, self.shared)
@@ -186,6 +188,9 @@ class Vfs:
         self.writing.recover(fresh_mount=fresh_mount)
         if self.shared is not None:
             self.changes.recover()
+            for ino in self.open_files.writing_inodes():
+                if (attr := self.index.attr(ino)) and is_unclosed(self.index, attr):
+                    self.previews.watch(ino)
         if fresh_mount:
             self.index.forget_ops()
             self._rescan_backing_files()
@@ -578,6 +583,8 @@ class Vfs:
             require_unreserved(source, op.uid)
         await self._keep_order(self.index.child(*source), op, destination)
         await self._before_change(self.index.child(*source), op)
+        if self.shared is not None and (moved := self.index.child(*source)):
+            await self._end_preview(moved)
         now_ns = self.arena.now_ns()
         await self.catalog.prepare_rename(source, destination, flags, op)
         if self._key_checks is not None:
@@ -658,6 +665,8 @@ class Vfs:
             self.unclosed.note_writer(attr, flags)
             self._written.note_open(attr)
             self._note_writer(attr.ino, flags)
+            if self.shared is not None:
+                self.previews.watch(attr.ino)
             if flags & os.O_TRUNC and not flags & os.O_EXCL and not attr.size:
                 self.changes.add(attr.ino, Step(StepKind.EMPTY))
         self.open_files.note_open(attr.ino, flags)
@@ -833,6 +842,27 @@ class Vfs:
         await self._check_written(ino)
         await self._finish_version(ino, mapped=False)
 
+    async def publish_preview(self, ino: int) -> None:
+        """Shows other nodes the contents of a new file, which still counts as not closed (fs.posix.previews)."""
+        before = self.index.attr(ino)
+        await self._keep_order(before)
+        await self._check_written(ino)
+        await self.wait_finished(ino)
+        now = self.index.attr(ino)
+        if not (before and now and now.version == before.version and self.open_files.has_writers(ino)):
+            return  # a close or an fsync was faster
+        await self._finish_version(ino, mapped=False, as_preview=True)
+        if (now := self.index.attr(ino)) and is_preview(self.index, now) and self.shared is not None:
+            self.shared.save_version(now)  # its writer may go on while other nodes read it
+            self.open_files.note_change(ino)  # it is as unsaved as before
+
+    async def _end_preview(self, attr: Attr) -> None:
+        """Gives a file a real version before its rename: the store must get it in place of the file that it replaces."""
+        if self.open_files.has_writers(attr.ino):
+            await self.wait_finished(attr.ino)
+            if (now := self.index.attr(attr.ino)) and is_preview(self.index, now):
+                await self._flush(attr.ino)
+
     async def finish_unseen_sync(self, ino: int) -> None:
         """Gives a version to bytes that a program may have synced without a request: by O_SYNC, or by msync(2)."""
         await self.wait_finished(ino)
@@ -899,8 +929,10 @@ class Vfs:
         elif not attr.cached and self._cache is not None:
             self._cache.fetcher.on_last_close(ino)
 
-    async def _finish_version(self, ino: int, *, mapped: bool) -> None:
+    async def _finish_version(self, ino: int, *, mapped: bool, as_preview: bool = False) -> None:
         """Gives the contents a new version if they have changed. *mapped*: they may have, without a new mtime."""
+        while ino in self.open_files.previews:  # it must not arrive after the version of a close
+            await self.wait_finished(ino)
         noticed = self.open_files.note_flush(ino)
         recorded = self.index.attr(ino)
         if recorded is None or ino in self.half_copied or ino in self.open_files.shared_memory:
@@ -912,12 +944,11 @@ class Vfs:
         changed = noticed or (attr.size, attr.mtime_ns) != (recorded.size, recorded.mtime_ns)
         changed |= self.changes.is_changed(ino)
         mapped = (mapped or self.open_files.was_cut(ino)) and not self.changes.sees_writes(ino)
-        known = recorded.version > 0  # version 0 is a file that was created but never closed
         if (
-            known
-            and not changed
+            not changed
             and not mapped
             and attr.blocks == recorded.blocks
+            and not is_unclosed(self.index, recorded)
             and self.catalog.is_published(recorded)
         ):
             return
@@ -928,6 +959,8 @@ class Vfs:
         self.open_files.logs.note_version(recorded)
         attr = attr._replace(version=self._next_version(recorded))
         self._finishing[finished := trio.Event()] = ino
+        if as_preview:
+            self.open_files.previews[ino] = attr.version
         try:
             await self._record_version(attr)
         except OSError:
@@ -935,6 +968,8 @@ class Vfs:
                 self.open_files.note_change(ino)  # the next flush or the release tries again
             raise
         finally:
+            if as_preview:
+                del self.open_files.previews[ino]
             del self._finishing[finished]
             finished.set()
         self.open_files.note_new_version(attr)
@@ -1105,7 +1140,8 @@ class Vfs:
 
     def listxattr(self, ino: int, op: Op) -> list[bytes]:
         """Returns the names of extended attributes. Only root sees trusted ones."""
-        names = [name for name in self.index.xattr_names(ino) if name != USAGE_XATTR]
+        hidden = USAGE_XATTR, PREVIEW_XATTR
+        names = [name for name in self.index.xattr_names(ino) if name not in hidden]
         return [name for name in names if op.uid == 0 or not name.startswith(b"trusted.")]
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, op: Op) -> None:

@@ -26,7 +26,7 @@ from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import database_of
-from fs.metadata.usage import USAGE_XATTR, FileUse, usage_of
+from fs.metadata.usage import USAGE_XATTR, FileUse, is_unclosed, usage_of
 from fs.posix.outputs import (
     FLUSH_S,
     REST_S,
@@ -103,7 +103,7 @@ class WrittenFiles:
 
     def is_published(self, attr: Attr) -> bool:
         """Returns whether all nodes know a version of a file. That of an ftruncate(2) stays on its node."""
-        return attr.version > 0 and self._catalog.is_published(attr)
+        return not is_unclosed(self._index, attr) and self._catalog.is_published(attr)
 
     def note_open(self, attr: Attr) -> None:
         """Notes a writer, before the open files count it. A file that grows with each open keeps its history."""

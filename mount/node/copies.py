@@ -29,6 +29,7 @@ from fs.cache.eviction_policy import EvictionClass
 from fs.cache.options import CacheOwner
 from fs.errors import FsError
 from fs.metadata.paths import ObjectKeys
+from fs.metadata.usage import is_preview
 from fs.storage.object_metadata import name_of_part
 from fs.threads import in_slices
 from fs.types import Attr, InodeNumber
@@ -102,6 +103,8 @@ class Copies(CacheOwner):
             return WRITING
         if self._cluster is None:
             return LOCAL
+        if is_preview(self._core.index, attr):
+            return WRITING
         if self._is_unsent(attr.ino):
             return LOCAL
         is_in_memory = attr.cached or self.is_remote(attr.ino)

@@ -160,6 +160,7 @@ class ClusterMember:
         nursery.start_soon(
             names.metadata.rights.run, access.etcd, self._vfs.writing, self.catalog.reader
         )
+        nursery.start_soon(self._vfs.previews.run)
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.restorer.run)
         nursery.start_soon(replicas.copier.run)

@@ -18,6 +18,7 @@ import trio.lowlevel
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import LocalCatalog, no_fault
+from fs.metadata.usage import is_preview
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from fs.writers.journal import Journal
@@ -162,7 +163,11 @@ class ClusterMetadata:
         with self.index.transaction():
             for attr in self.index.regular_files():
                 known = self.cache.published(self.inodes.ino(attr.ino))
-                if attr.cached and known is not None and attr.version > known.version:
+                if not attr.cached or known is None:
+                    continue
+                # the end of the mount has closed a file of which the others have only a preview
+                is_left = known.writer == self.me.arena and is_preview(self.index, attr)
+                if is_left or attr.version > known.version:
                     self.inodes.note_ahead(attr.ino)
 
     def now_ns(self) -> int:

@@ -12,6 +12,7 @@ from typing import Protocol
 from fs.errors import FsError, exists
 from fs.metadata.catalog import EditOvertaken, EditRefused, LocalCatalog
 from fs.metadata.sidecars import JOURNAL, WRITE_AHEAD_LOGS
+from fs.metadata.usage import PREVIEW_XATTR, is_preview, preview_mark
 from fs.types import NO_INODE, Attr, InodeNumber, Op
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.closing import Close, Publication, decide_close
@@ -161,6 +162,7 @@ class InodeWriter:
         is_sent = now.version == self._inodes.recovered.get(ino) and not self._edits.is_changed(
             now, attr
         )
+        is_sent &= not is_preview(self._index, now)
         if is_sent and (known := self._cache.published(ino)) and known.stands_in_for(now.version):
             is_sent = False  # the other nodes took that version for lost
         if is_written and (is_sent or (is_unchanged and self._inodes.node(ino) != node)):
@@ -234,6 +236,7 @@ class InodeWriter:
         """Publishes a file that only this node knows. *place*: its first name, which must be free."""
         node, now_ns = attr.ino, self._open_files.arena.now_ns()
         at = place or self._index.names(node)[0]
+        as_preview = self._open_files.previews.get(node) == attr.version
         attr = attr._replace(version=max(attr.version, next_version(self._arena_number, 0)))
         names = self._index.xattr_names(node)
         record = replace(
@@ -241,6 +244,7 @@ class InodeWriter:
             holders=self._holders.choose(node, attr.size),
             xattrs={name: self._index.xattr(node, name) or b"" for name in names},
         )
+        record = _marked(record, as_preview=as_preview)
 
         is_outdated = False
 
@@ -303,6 +307,7 @@ class InodeWriter:
                 "writer": self._arena_number,
                 "holders": self._holders.choose(node, attr.size),
             }
+        as_preview = self._open_files.previews.get(node) == attr.version
         keeps_capability = self._index.xattr(node, CAPABILITY_XATTR) is not None
         now_ns = self._open_files.arena.now_ns()
         place = next(iter(self._cache.places(ino)), ROOT_PLACE)
@@ -312,7 +317,7 @@ class InodeWriter:
             if CAPABILITY_XATTR in old.xattrs and not keeps_capability:
                 xattrs = {k: v for k, v in old.xattrs.items() if k != CAPABILITY_XATTR}
                 new = replace(new, xattrs=xattrs)
-            return new
+            return _marked(new, as_preview=as_preview) if is_written else new
 
         base, is_in_place = self._edits.base_of(before), self._edits.is_in_place(before)
         outcome = Publication.PUBLISH
@@ -354,6 +359,8 @@ class InodeWriter:
                 changed["target"] = self._log_mark(before, old) or mark
                 if old is not None:
                     origin = self._edits.origin_of(old, before, contents, is_edit=is_in_place)
+                    if old.xattrs.get(PREVIEW_XATTR) == preview_mark(old.version):
+                        origin = old.origin  # a preview is no earlier state to go back to
                     right = RIGHT_BIT if old.right_holder == self._arena_number else 0
                     changed["rdev"] = pack_origin(origin, attr.version, old.version) | right
             new = self._namespace.update(view, place, ino, change, now_ns)
@@ -436,6 +443,14 @@ class InodeWriter:
             return new
 
         await self._access.change(decide, op)
+
+
+def _marked(record: Record, *, as_preview: bool) -> Record:
+    """Returns the record of a new version with the mark of a preview, or without an earlier one."""
+    xattrs = {name: value for name, value in record.xattrs.items() if name != PREVIEW_XATTR}
+    if as_preview:
+        xattrs[PREVIEW_XATTR] = preview_mark(record.version)
+    return replace(record, xattrs=xattrs)
 
 
 def record_of(attr: Attr, writer: int) -> Record:

@@ -26,7 +26,7 @@ from fs.checkpoints.kinds import BESIDE_SAVES, LOG, WEIGHTS, kind_of
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
-from fs.metadata.usage import FileUse, usage_of
+from fs.metadata.usage import FileUse, is_preview, is_unclosed, usage_of
 from fs.policy.pointer_files import PointerFiles
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -418,7 +418,7 @@ class Differences:
         known = pending.keys() | {key for key in stored if not self.is_pending(key)}
         for key in known - {*keys}:
             self.on_change(key, None)
-        if attr is None or (stat.S_ISREG(attr.mode) and not attr.version):
+        if attr is None or (stat.S_ISREG(attr.mode) and is_unclosed(self._index, attr)):
             return
         earlier: list[Attr | StoredObject] = [*pending.values(), *stored.values()]
         # a close after fsync can give the same bytes a new version
@@ -468,6 +468,8 @@ class Differences:
         """Records or removes the difference of a key. Returns whether there is one."""
         if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
+        if attr and (old is None or old.ino != attr.ino) and is_preview(self._index, attr):
+            attr = None  # half of a new `latest` must not take the place of a deleted one
         if attr is not None and self._is_dismissed(attr) and is_aside(key):
             attr = None
         is_same = attr is not None and old is not None and old.has_contents_of(attr)
