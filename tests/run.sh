@@ -106,6 +106,7 @@ LIST
         echo chromium
     fi
     if [[ -n $is_long ]]; then
+        for command in s3fs rclone; do command -v $command >/dev/null || echo $command; done
         command -v musl-gcc >/dev/null || echo musl-tools
         compgen -G '/usr/lib/*/libjemalloc.so.2' >/dev/null || echo libjemalloc2
     fi

@@ -15,11 +15,13 @@ from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
 from fs.cache.space.admission import Admission
 from fs.cache.space.eviction import Evictor
+from fs.cache.space.free_space import FreeSpace
 from fs.cache.space.overflow_spill import OverflowSpiller
 from fs.cache.space.spill import Spiller
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.storage.base import RangeReader
+from fs.types import SpaceUse
 
 
 class CacheManager:
@@ -48,6 +50,8 @@ class CacheManager:
         self.loads = WholeLoads(open_files, paths, self.fetcher, owner, options.program_of)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
         self._arena = open_files.arena
+        self._free_space = FreeSpace(self._arena, objects, self.fetcher, self.evictor)
+        self._nursery: trio.Nursery | None = None
         self._is_patient = options.expects_room is not None
         self.spiller = None
         if (disk := open_files.arena.disk) is not None:
@@ -80,4 +84,15 @@ class CacheManager:
                 nursery.start_soon(self.evictor.waits.run)
             if self._arena.shares_memory:
                 nursery.start_soon(self.evictor.give_way)
-            task_status.started()
+            self._nursery = nursery
+            try:
+                task_status.started()
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None
+
+    async def space_for_writers(self) -> SpaceUse:
+        """Returns the space for statfs. With an overflow that is the store's, which no eviction changes."""
+        if self._nursery is None or self._arena.overflow is not None:
+            return self._arena.total_space()
+        return await self._free_space.space(self._nursery)

@@ -169,9 +169,10 @@ def read_object(store: ObjectStore, key: str) -> tuple[ObjectInfo, bytes | None]
     """Returns an object's metadata and, if it is a symlink, its target. Raises StoreError."""
     info = store.head(key)
     meta = parse_metadata(info.meta, info.size)
-    if meta.kind != SYMLINK or not 0 < info.size <= SYMLINK_MAX_BYTES:
+    if meta.kind != SYMLINK or info.size > SYMLINK_MAX_BYTES or key.endswith("/"):
         return info, None
-    target = meta.target
-    if target is None or len(target) != info.size:
+    target = meta.target or b""
+    if info.size and len(target) != info.size:
         target, info = store.read(key, SYMLINK_MAX_BYTES)
-    return info, target if target and b"\0" not in target else None
+    is_valid = 0 < len(target) <= SYMLINK_MAX_BYTES and b"\0" not in target
+    return info, target if is_valid else None

@@ -226,10 +226,17 @@ class BucketListing:
             await self.read_metadata([parent])
         found = self._state.object_of(ino)
         info, target = (None, None) if found is None else await self.head_object(found.key)
-        if info is None:
-            self._state.resolve_missing_object(ino)
-        else:
+        if info is not None:
             self._state.set_metadata(ino, info, target)
+            return
+        # Only its metadata have shown that an empty object stands for a directory.
+        marker, places = None, self._index.parents(ino)
+        if found is not None and found.may_mark_directory and self._store.limits.has_aliases:
+            marker, _ = await self.head_object(found.key + "/")
+        self._state.resolve_missing_object(ino)
+        for parent, name in places:
+            if marker is not None and self._paths.key(parent, name) == marker.key[:-1]:
+                self._state.insert(parent, [(name, listed_directory(marker.key))])
 
     async def head_object(self, key: str) -> tuple[ObjectInfo | None, bytes | None]:
         """Returns an object's metadata (None: no such object) and, if it is a symlink, its target."""

@@ -9,7 +9,7 @@ Invariants:
   its own, the row has an empty ETag, so that no missing object is uploaded for it.
 - An inode inherits its owner when its metadata are read, after those of its directory.
 - If there are both an object `a` and objects below `a/`, the directory is shown and the object `a` is hidden. A
-  warning is logged.
+  warning is logged, unless the object is empty: some tools mark directories that way.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ class BucketState:
     def insert(self, parent: int, entries: Sequence[Entry]) -> list[ListedObject]:
         """Creates the names that are still unknown in one transaction.
 
-        Returns the objects that are hidden by a directory of the same name. Raises FsError ENOSPC.
+        Returns the objects whose contents are hidden by a directory of the same name. Raises FsError ENOSPC.
         """
         index = self._index
         index.require_space()
@@ -162,7 +162,12 @@ class BucketState:
                 if known is None and not self.is_removed(found.key):
                     self._insert(parent, name, found)
                     directories += is_directory
-                elif known is not None and stat.S_ISDIR(known.mode) and not is_directory:
+                elif (
+                    known is not None
+                    and stat.S_ISDIR(known.mode)
+                    and found.size
+                    and not is_directory
+                ):
                     hidden.append(found)
             attr = index.attr(parent)
             if directories and attr is not None:

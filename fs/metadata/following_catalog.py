@@ -167,6 +167,10 @@ class FollowingCatalog(BucketCatalog):
             if candidate != key and known is None and not await self._has_objects(candidate):
                 continue
             info, target = await self._listing.head_object(candidate)
+            # An empty file proves to be the marker of a directory when objects appear below it.
+            is_empty_file = info is not None and not info.size and candidate == keys[0] == key
+            if is_empty_file and await self._has_objects(key + "/"):
+                continue
             if info is not None:
                 return listed_object(candidate, info), info, target
             if candidate != key and (known is None or await self._has_objects(candidate)):
@@ -181,7 +185,9 @@ class FollowingCatalog(BucketCatalog):
         if listed is None or stat.S_ISDIR(attr.mode) != listed.key.endswith("/"):
             return False
         record = self._objects.get(listed.key)
-        return stat.S_ISDIR(attr.mode) or (record is not None and record.etag == listed.etag)
+        if stat.S_ISDIR(attr.mode):
+            return True
+        return record is not None and record.etag == listed.etag and not record.is_relinked(listed)
 
     # a directory
 

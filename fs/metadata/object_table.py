@@ -21,6 +21,7 @@ import msgspec
 
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.metadata.database import Index
+from fs.storage.base import ListedObject
 from fs.storage.checksums import Digests
 from fs.types import Attr
 
@@ -79,6 +80,16 @@ class StoredObject(NamedTuple):
         file's time if it appears while the mount runs.
         """
         return self.mtime_ns in (self.at_ns, self.at_ns - self.at_ns % 10**9)  # HEAD has seconds
+
+    def is_relinked(self, listed: ListedObject) -> bool:
+        """Returns whether another program has written this symlink again. Those of geesefs are empty, and keep their ETag."""
+        is_later = listed.modified_ns // 10**9 > self.at_ns // 10**9  # HEAD has seconds
+        return stat.S_ISLNK(self.mode) and not listed.size and self.is_foreign and is_later
+
+    @property
+    def may_mark_directory(self) -> bool:
+        """Whether it is an empty file of another program, which gives way to objects below its key."""
+        return stat.S_ISREG(self.mode) and not self.size and self.is_foreign
 
     @property
     def named_keys(self) -> tuple[str, ...]:

@@ -1095,8 +1095,11 @@ class Vfs:
 
     # space and extended attributes
 
-    def space(self) -> SpaceUse:
-        return self.arena.total_space()
+    async def space(self) -> SpaceUse:
+        """Returns the space for statfs, in which copies that can be evicted count as free."""
+        if self._cache is None:
+            return self.arena.total_space()
+        return await self._cache.space_for_writers()
 
     def files(self, uid: int) -> tuple[int, int]:
         """Returns, for statfs, the number of inodes and how many more *uid* can create."""

@@ -141,7 +141,7 @@ class ObjectInfo(NamedTuple):
 class ListedObject(NamedTuple):
     """One object in a listing, which has no metadata.
 
-    *maybe_symlink*: false means that the object is not a symlink, unless another program has copied it.
+    *maybe_symlink*: false means that the object is not a symlink, unless another program has written it.
     """
 
     key: str
@@ -152,11 +152,15 @@ class ListedObject(NamedTuple):
 
 
 class Page(NamedTuple):
-    """One page of a listing. *prefixes* are the subdirectories, ending in "/"."""
+    """One page of a listing. *prefixes* are the subdirectories, ending in "/".
+
+    *shadowed*: the keys of aliases (fs.storage.aliases) that are left out, because another object has their path.
+    """
 
     objects: list[ListedObject]
     prefixes: list[str]
     next_token: str | None
+    shadowed: tuple[str, ...] = ()
 
 
 class PendingUpload(NamedTuple):
@@ -195,6 +199,7 @@ class Limits(NamedTuple):
     *names_are_paths*: an object "a" and an object "a/b" cannot both exist.
     *cheap_heads*: `head` is so cheap that listing many objects instead saves nothing.
     *reads_per_block*: among so many requests it pays to divide a block that is urgent. A power of two.
+    *has_aliases*: also a directory without an ETag needs its `delete` (fs.storage.aliases).
     """
 
     min_part_bytes: int
@@ -204,6 +209,7 @@ class Limits(NamedTuple):
     names_are_paths: bool = False
     cheap_heads: bool = False
     reads_per_block: int = 1
+    has_aliases: bool = False
 
 
 class ObjectStore(Protocol):

@@ -5,6 +5,8 @@ Invariants:
 - Each name has its own key. Bytes that are not UTF-8 become private-use characters (U+F780 to U+F7FF for 0x80 to 0xFF).
   If a name itself contains such a character, each of its UTF-8 bytes is written that way.
 - Other programs write metadata too. Missing and invalid fields are ignored.
+- The metadata of s3fs and geesefs tell only the type of an object and the target of a symlink. They give no owner and
+  no permission, and nothing is a device.
 - Metadata fit into the 2 KiB that S3 allows: they have at most `MAX_BLOCKS` digests of 16 bytes.
 """
 
@@ -12,8 +14,11 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import stat
 from collections.abc import Mapping
+from email.errors import HeaderParseError
+from email.header import decode_header
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
@@ -24,6 +29,8 @@ PREFIX = "ckptfs-"
 _PRIVATE = 0xF700
 TARGET_IN_META_BYTES = 512  # longer symlink targets are only in the body
 ALL_READERS = stat.S_IRGRP | stat.S_IROTH
+S3FS_MODE = "mode"  # st_mode as a decimal number
+GEESEFS_TARGET = "--symlink-target"  # percent-encoded; the object is empty
 
 FILE, DIRECTORY, SYMLINK = "file", "directory", "symlink"
 _KIND_MODES = {FILE: stat.S_IFREG, DIRECTORY: stat.S_IFDIR, SYMLINK: stat.S_IFLNK}
@@ -114,8 +121,31 @@ def foreign_metadata(meta: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_symlink(meta: Mapping[str, str]) -> bool:
-    """Returns whether `metadata_of` has returned these metadata for a symlink."""
-    return meta.get(PREFIX + "kind") == SYMLINK
+    """Returns whether metadata describe a symlink."""
+    return meta.get(PREFIX + "kind", _foreign_kind(meta)) == SYMLINK
+
+
+def _foreign_kind(meta: Mapping[str, str]) -> str | None:
+    """Returns the type that s3fs or geesefs has recorded, unless it is a regular or a special file."""
+    # rclone writes the same field in octal. Read as decimal, none of its files has one of these types.
+    mode = _number(meta.get(S3FS_MODE)) or 0
+    if GEESEFS_TARGET in meta or mode == stat.S_IFLNK | 0o777:
+        return SYMLINK
+    return DIRECTORY if mode & ~0o7777 == stat.S_IFDIR else None
+
+
+def _geesefs_target(text: str) -> bytes:
+    """Decodes a header that may have bytes beyond ASCII. Amazon S3 returns those in the encoding of RFC 2047."""
+    with contextlib.suppress(HeaderParseError, UnicodeError):
+        if text.startswith("=?"):
+            # S3 has read each byte of the request as one character
+            text = b"".join(
+                part for part, _ in decode_header(text) if isinstance(part, bytes)
+            ).decode()
+        raw = text.encode("latin-1")
+        raw.decode()
+        return unquote_to_bytes(raw)
+    return unquote_to_bytes(text.encode(errors="replace"))
 
 
 def digests_as_metadata(digests: Digests) -> dict[str, str]:
@@ -137,8 +167,10 @@ def parse_metadata(meta: dict[str, str], size: int) -> ObjectMeta:
         for name, value in meta.items()
         if name.lower().startswith(PREFIX)
     }
-    kind = fields.get("kind")
-    target = fields.get("target")
+    kind = fields.get("kind", _foreign_kind(meta))
+    target = unquote_to_bytes(fields["target"]) if "target" in fields else None
+    if kind == SYMLINK and not size and GEESEFS_TARGET in meta:
+        target = _geesefs_target(meta[GEESEFS_TARGET])
     mode = _number(fields.get("mode"), 8)
     return ObjectMeta(
         kind=kind if kind in _KIND_MODES else None,
@@ -147,7 +179,7 @@ def parse_metadata(meta: dict[str, str], size: int) -> ObjectMeta:
         gid=_number(fields.get("gid")),
         mtime_ns=_number(fields.get("mtime-ns")),
         version=_number(fields.get("generation")),
-        target=None if target is None else unquote_to_bytes(target),
+        target=target,
         digests=_digests(fields, size),
     )
 

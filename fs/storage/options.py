@@ -63,9 +63,10 @@ def open_store(url: str, options: S3Options) -> ObjectStore:
     """
     parsed = parse_url(url)
     if isinstance(parsed, S3Url):
+        from fs.storage.aliases import AliasedStore
         from fs.storage.s3.store import S3Store
 
-        return S3Store(parsed.bucket, parsed.prefix, options)
+        return AliasedStore(S3Store(parsed.bucket, parsed.prefix, options))
     from fs.storage.directory.store import DirectoryStore
 
     return DirectoryStore(parsed.path)
@@ -89,6 +90,7 @@ def preload_store(url: str) -> None:
 
         for name in ("store", "mover_store"):
             importlib.import_module(f"fs.storage.s3.{name}")
+        importlib.import_module("fs.storage.aliases")
         load_descriptions()
     elif url:
         importlib.import_module("fs.storage.directory.store")

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from fs.errors import CkptfsError
+from fs.storage.aliases import AliasedStore
 from fs.storage.base import PROBES, ObjectStore, StoreError, StoreRefused
 from fs.storage.options import S3Options, open_store
 from fs.storage.s3.store import S3Store
@@ -167,7 +168,7 @@ def check_store(settings: Settings) -> list[DoctorFinding]:
         store = open_store(
             settings.durable, S3Options(**(settings.s3 | {"read_timeout_s": TIMEOUT_S}))
         )
-        trial = StoreTrial(store)
+        trial = StoreTrial(store.bucket if isinstance(store, AliasedStore) else store)
         findings = trial.findings
         trial.run(read_only=settings.read_only)
     except CkptfsError as error:

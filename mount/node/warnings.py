@@ -11,6 +11,7 @@ from fs.metadata.paths import paths_above
 from mount.node.memory_warnings import memory_warnings
 from mount.node.node import Node
 from mount.protocol.permissions import HIDDEN, caller, visible
+from replicator.writeback.others.bucket_watch import BucketWatch
 from replicator.writeback.transfer.collisions import collision_warnings
 
 # free share of the index below which the status warns; below a fifth, the largest user cannot create files
@@ -50,6 +51,7 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
         if is_manager and time.monotonic() < uploads.claim.ownership.created_s + SHOWN_S:
             found += uploads.claim.ownership.inherited
         found += uploads.object_check.warnings(with_name=is_manager)
+        found += unshown_warnings(node, run)
         found.append(uploads.publisher.safe.problem)
         found += collision_warnings(node.core.index, partial(_may_see, node), run)
     if (cluster := node.cluster) is not None:
@@ -57,6 +59,13 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
         found += cluster.health.waits()
         found += cluster.names.metadata.inodes.lost_lines.warnings(partial(_may_see, node), run)
     return [text for text in found if text]
+
+
+def unshown_warnings(node: Node, run: str) -> list[str]:
+    """Returns the warnings about objects at or below a key that have no name in the mount, if this node publishes."""
+    if not isinstance(watch := node.store_watch, BucketWatch):
+        return []
+    return watch.warnings(run, with_name=caller.get().is_manager)
 
 
 def _may_see(node: Node, key: str) -> bool:

@@ -224,7 +224,7 @@ class ConfirmAnswer(Answer):
 
     timed_out: the store or the elected node has not answered
     has_missed: the store has lacked objects, so only the publishing node knows which files are durable
-    removals: warnings about files that have gone with their objects
+    removals: warnings about files that have gone with their objects, and about objects that have no file
     """
 
     timed_out: bool = False

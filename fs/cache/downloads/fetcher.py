@@ -103,6 +103,7 @@ class Fetcher:
         self.await_block, self.drop = self._files.await_block, self._files.drop
         self.drop_on_disk, self.missing_bytes = self._files.drop_on_disk, self._files.missing_bytes
         self.drop_idle_on_disk = self._files.drop_idle_on_disk
+        self.idle_bytes = self._files.idle_bytes
         self.demanded = self._files.demanded
         self._slots = SlotsBySource(downloader.concurrency)
         # another node answers only when it has hashed the file

@@ -328,6 +328,14 @@ class PartialFiles:
             if not (file.is_on_disk or file.ino in self._arena.replicas) and self._is_in_use(file)
         )
 
+    def idle_bytes(self) -> int:
+        """Returns the RAM of the partly cached files that nobody reads or downloads."""
+        return sum(
+            self._arena.allocated_bytes(file.ino)
+            for file in self._files.values()
+            if not (file.is_on_disk or self._is_in_use(file))
+        )
+
     def _is_in_use(self, file: PartialFile) -> bool:
         return bool(file.downloads or file.full_requests or self._open_files.is_open(file.ino))
 

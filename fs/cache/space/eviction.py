@@ -356,8 +356,26 @@ class Evictor:
         return freed_bytes
 
     async def _scan(self, candidates: _Candidates) -> None:
-        """Searches the index for candidates, a limited number of rows at a time."""
         began_s = trio.current_time()
+        found, not_durable = await self.find_candidates(
+            lambda ino: self._arena.is_on_disk(ino) == candidates.on_disk
+        )
+        if not_durable and not found:
+            # other nodes may have copies of them, or have uploaded them
+            oldest = eviction_order(not_durable)[:LOOKUP_FILES]
+            await self._objects.look_up([each.ino for each in oldest])
+            found = [each for each in oldest if self.reason_to_keep(each.ino) is None]
+        candidates.files = deque(eviction_order(found))
+        now_s = trio.current_time()
+        candidates.scan_again_s = now_s + max(RESCAN_S, (now_s - began_s) / SCAN_SHARE)
+
+    async def find_candidates(
+        self, is_wanted: Callable[[int], bool]
+    ) -> tuple[list[Candidate], list[Candidate]]:
+        """Searches the index for closed files, a limited number of rows at a time.
+
+        Returns the durable ones, which a rule may pin, and those that only other nodes may know to be durable.
+        """
         found: list[Candidate] = []
         not_durable: list[Candidate] = []
         in_table = self._objects.is_store_only
@@ -367,7 +385,7 @@ class Evictor:
             rows = self._index.db.execute(query, (after, upto)).fetchall()
             after = upto
             for ino, blocks, changed_ns in rows:
-                if self._arena.is_on_disk(ino) != candidates.on_disk:
+                if not is_wanted(ino):
                     continue
                 is_evictable = in_table and not self._open_files.is_open(ino)
                 reason = None if is_evictable else self.reason_to_keep(ino)
@@ -377,14 +395,7 @@ class Evictor:
                     candidate = Candidate(ino, blocks * BLOCK_BYTES, used_ns, eviction_class)
                     (found if reason is None else not_durable).append(candidate)
             await trio.lowlevel.checkpoint()
-        if not_durable and not found:
-            # other nodes may have copies of them, or have uploaded them
-            oldest = eviction_order(not_durable)[:LOOKUP_FILES]
-            await self._objects.look_up([each.ino for each in oldest])
-            found = [each for each in oldest if self.reason_to_keep(each.ino) is None]
-        candidates.files = deque(eviction_order(found))
-        now_s = trio.current_time()
-        candidates.scan_again_s = now_s + max(RESCAN_S, (now_s - began_s) / SCAN_SHARE)
+        return found, not_durable
 
     # one file
 

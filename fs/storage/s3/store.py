@@ -396,7 +396,7 @@ class S3Store(S3Listing):
             self._symlinks.refresh(page.objects)
         objects, prefixes = self._symlinks.mark(page.objects), page.prefixes
         if not deep:  # the users of deep listings read all metadata, or none
-            objects = self._unmarked.mark(objects)
+            objects = self._unmarked.mark(objects, prefixes)
         if self._is_versioned_minio:
             prefixes = existing_prefixes(self, prefix, prefixes)
         return Page(objects, prefixes, page.next_token)

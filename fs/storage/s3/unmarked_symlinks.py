@@ -1,24 +1,29 @@
-"""Finds the symlinks that the first release of ckptfs stored without markers.
+"""Finds the symlinks without markers: those of s3fs and geesefs, and of the first release of ckptfs.
 
 Invariants:
-- Only small objects from before `marked_since_ns` are examined. The owner record carries that time in its metadata.
-- The smallest objects of a listing come first. The search ends at a batch without any object of that release, so the
-  listing of other objects costs at most one batch of requests.
+- Small objects that look like symlinks are examined, whatever their age. That search ends at a batch without a symlink.
+- Other small objects are examined only if they are from before `marked_since_ns`, the smallest first. The owner record
+  carries that time in its metadata. That search ends at a batch without a symlink or an object of that release.
+- So a page of other objects costs at most two batches of requests. The lookup of a name finds any symlink that is missed.
 """
 
 from __future__ import annotations
 
 import functools
+import hashlib
+import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from fs.storage.base import ListedObject, ObjectInfo, StoreError
+from fs.checkpoints.vocabulary import is_tracker
+from fs.storage.base import HIDDEN, ListedObject, ObjectInfo, StoreError
 from fs.storage.object_metadata import PREFIX, is_symlink
 from fs.types import SYMLINK_MAX_BYTES
 
 SINCE_FIELD = PREFIX + "marked-since-ns"
 BATCH_OBJECTS = 8
 CACHED_OBJECTS = 4096
+_LINK_WORD = re.compile("last|latest|best|current|final|newest", re.IGNORECASE)
 
 
 class UnmarkedSymlinks:
@@ -39,9 +44,20 @@ class UnmarkedSymlinks:
         """Returns the metadata for the next owner record."""
         return {} if self.marked_since_ns is None else {SINCE_FIELD: str(self.marked_since_ns)}
 
-    def mark(self, objects: list[ListedObject]) -> list[ListedObject]:
-        """Sets `maybe_symlink` of the symlinks among *objects*."""
-        candidates = sorted(filter(self._is_candidate, objects), key=lambda listed: listed.size)
+    def mark(self, objects: list[ListedObject], prefixes: list[str]) -> list[ListedObject]:
+        """Sets `maybe_symlink` of the symlinks among *objects*. *prefixes*: the subdirectories beside them."""
+        symlinks = self._search(_likely_symlinks(objects, prefixes), is_symlink)
+        old = sorted(filter(self._is_candidate, objects), key=lambda listed: listed.size)
+        symlinks |= self._search(old, lambda meta: is_symlink(meta) or PREFIX + "xxh3-128" in meta)
+        return [
+            listed._replace(maybe_symlink=True) if listed in symlinks else listed
+            for listed in objects
+        ]
+
+    def _search(
+        self, candidates: list[ListedObject], goes_on: Callable[[dict[str, str]], bool]
+    ) -> set[ListedObject]:
+        """Returns the symlinks among the first *candidates*. The next batch follows if *goes_on* accepts any metadata."""
         symlinks: set[ListedObject] = set()
         with ThreadPoolExecutor(BATCH_OBJECTS, "ckptfs-symlinks") as pool:
             for start in range(0, len(candidates), BATCH_OBJECTS):
@@ -53,12 +69,9 @@ class UnmarkedSymlinks:
                 symlinks.update(
                     listed for listed, meta in zip(batch, metas, strict=True) if is_symlink(meta)
                 )
-                if not any(is_symlink(meta) or PREFIX + "xxh3-128" in meta for meta in metas):
+                if not any(map(goes_on, metas)):
                     break
-        return [
-            listed._replace(maybe_symlink=True) if listed in symlinks else listed
-            for listed in objects
-        ]
+        return symlinks
 
     def _is_candidate(self, listed: ListedObject) -> bool:
         is_old = self.marked_since_ns is None or listed.modified_ns < self.marked_since_ns
@@ -69,3 +82,29 @@ class UnmarkedSymlinks:
             return self._head(listed).meta
         except StoreError:
             return {}  # the lookup of this name corrects its type
+
+
+def _likely_symlinks(objects: list[ListedObject], prefixes: list[str]) -> list[ListedObject]:
+    """Returns the small objects that are named like a pointer or contain the name of a neighbour, the likeliest first."""
+    keys = (*prefixes, *(listed.key for listed in objects))
+    # The ETag of a small object is the MD5 of its bytes, unless it is encrypted with KMS.
+    neighbours = {
+        hashlib.md5(_name(key).encode(errors="replace"), usedforsecurity=False).hexdigest()
+        for key in keys
+    }
+
+    def signs(listed: ListedObject) -> tuple[bool, bool, bool]:
+        has_word = _LINK_WORD.search(_name(listed.key)) is not None
+        return is_tracker(listed.key), listed.etag in neighbours, has_word
+
+    small = (
+        listed
+        for listed in objects
+        if listed.size <= SYMLINK_MAX_BYTES and not listed.maybe_symlink
+        if not (listed.key.endswith("/") or listed.key.startswith(HIDDEN + "/"))
+    )
+    return sorted((listed for listed in small if any(signs(listed))), key=signs, reverse=True)
+
+
+def _name(key: str) -> str:
+    return key.removesuffix("/").rpartition("/")[2]

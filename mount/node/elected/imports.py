@@ -85,6 +85,7 @@ async def find_copies(node: Node, key: str) -> None:
             # Otherwise the command's own listing would bring files of which this answer knows nothing.
             await watch.compare(f"{key}/".lstrip("/"), is_for_command=True)
             await watch.copies.confirm(key)
+            await watch.look_once()
 
 
 async def report_copies(node: Node, key: str) -> list[DamageReport]:

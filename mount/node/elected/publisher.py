@@ -16,6 +16,7 @@ from mount.node.commands.owners import own_files, require_own
 from mount.node.commands.paths import PAGE_ENTRIES, key_of, walk
 from mount.node.elected.imports import find_copies, report_copies
 from mount.node.node import Node
+from mount.node.warnings import unshown_warnings
 from mount.node.reports.status import upload_status
 from mount.node.reports.unsaved import (
     CONFIRM_S,
@@ -97,6 +98,7 @@ async def confirm_checkpoints(node: Node, request: ConfirmRequest, job: Job) -> 
     ]
     damaged += await report_copies(node, key)
     removals = uploads.object_check.removal_warnings(key, with_name=caller.get().is_manager)
+    removals += unshown_warnings(node, key)
     return ConfirmAnswer(not is_confirmed, uploads.object_check.has_missed, damaged, removals)
 
 

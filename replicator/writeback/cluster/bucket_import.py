@@ -4,7 +4,8 @@ Invariants:
 - The import runs once, before any node serves files. So no directory is ever half filled, and deleted files do not
   come back. The large directory of a job is only marked, for replicator.writeback.cluster.directory_import.
 - It can be interrupted and repeated, by any node or by several at once. Names that exist are left alone.
-- A key that cannot be a path (fs.metadata.bucket_entries) is logged, and stays in the bucket.
+- A key that cannot be a path (fs.metadata.bucket_entries) is logged, and stays in the bucket. So does an object `a`
+  if there are objects below `a/`: as in a single mount, the directory gets the name.
 - The root directory gets its configured owner and mode first, because objects without an owner inherit them.
 - A directory without an object in a bucket gets a record with an empty ETag, so that no owner is recorded for it.
 - Failed requests are retried. An object whose metadata the store refuses is imported for the mount's owner only.
@@ -186,6 +187,8 @@ class Importer:
         await self._find_root({})
         try:
             info = await self._ask(functools.partial(self._store.head, key))
+            if not info.size and as_directory(self._store) is None:  # it may mark a directory
+                await self._import(key + "/")
             await self._import_page([listed_object(key, info)])
         except ObjectMissing:
             await self._import(key + "/")
@@ -193,12 +196,26 @@ class Importer:
     async def _import(self, prefix: str) -> None:
         """Imports all objects below a prefix."""
         token: str | None = ""
+        held: list[ListedObject] = []
         while token is not None:
             page = await self._ask(
                 functools.partial(self._store.list, prefix, deep=True, token=token or None)
             )
-            await self._import_page(page.objects)
-            token = page.next_token
+            objects, token = held + page.objects, page.next_token
+            directories = {above for listed in objects for above in prefixes_above(listed.key)}
+            reached = max((listed.key for listed in objects), default="")
+            held, decided = [], []
+            for listed in objects:
+                is_file = not listed.key.endswith("/")
+                if is_file and listed.key + "/" in directories:
+                    if listed.size:
+                        url = self._store.url(listed.key)
+                        log.warning("not imported, because a directory has its name: %s", url)
+                elif is_file and token is not None and listed.key + "/" > reached:
+                    held.append(listed)  # the next page may have objects below it
+                else:
+                    decided.append(listed)
+            await self._import_page(decided)
 
     async def _import_page(self, objects: list[ListedObject]) -> None:
         found: list[_Object] = []
@@ -247,6 +264,10 @@ class Importer:
         try:
             info, target = read_object(self._store, listed.key)
         except ObjectMissing:
+            # Only its metadata have shown that an empty object stands for a directory.
+            is_empty_file = not listed.size and not listed.key.endswith("/")
+            if is_empty_file and self._store.limits.has_aliases:
+                return self._describe(listed._replace(key=listed.key + "/"))
             return None
         except TransferDamaged:  # a symlink whose target cannot be read
             info, target = self._store.head(listed.key), None

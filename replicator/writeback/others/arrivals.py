@@ -3,6 +3,7 @@
 Invariants:
 - Nothing here changes the store.
 - A name is added only if the mount has neither the name nor a record of its object. So no deleted file returns.
+- An empty file of another program gives its name to a directory when objects appear below it.
 - A file is updated or removed only while the mount has no pending change of it. The watch of the store decides which
   files follow it at all: replicator.writeback.others.store_watch for a directory,
   replicator.writeback.others.bucket_watch for a bucket.
@@ -14,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import stat
 import time
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import trio
@@ -39,6 +41,7 @@ from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
 from replicator.writeback.publisher import Publisher
+from replicator.writeback.transfer.proof import is_from_ckptfs
 
 MAX_REMEMBERED = 100_000
 NOBODY = -1  # a user without files
@@ -140,7 +143,14 @@ class Arrivals:
             return False
         steps = (*prefixes_above(key), key)
         first = next((step for step in steps if self._transfer.paths.find(step) is None), "")
-        return bool(first) and self.is_unknown(first)
+        return bool(first) and (self.is_unknown(first) or self._marker_above(key) is not None)
+
+    def _marker_above(self, key: str) -> StoredObject | None:
+        """Returns the empty file that has the name of a directory above a key."""
+        if as_directory(self._transfer.store) is not None:
+            return None
+        rows = filter(None, (self._objects.get(prefix[:-1]) for prefix in prefixes_above(key)))
+        return next((row for row in rows if row.may_mark_directory), None)
 
     async def unknown_at(self, path: str) -> list[str]:
         """Returns the keys at and below a path that the store has, and that have neither a name nor a record."""
@@ -163,9 +173,15 @@ class Arrivals:
 
     async def add(self, key: str, size: int) -> bool:
         """Adds an object and its directories, unless lookups would find them. Returns False if that has to wait."""
+        marker = self._marker_above(key)
+        if marker and not await self.follow(marker.key, marker, is_needed=True):
+            return False
         for step in (*prefixes_above(key), key):
             if self.is_missed(key) and not await self._add_name(step):
-                return False
+                # Only its metadata have shown that an empty object stands for a directory.
+                is_empty_file = not size and step == key and not key.endswith("/")
+                may_be_alias = is_empty_file and self._transfer.store.limits.has_aliases
+                return may_be_alias and await self.follow(key + "/", None)
         if not key.endswith("/"):
             self.added[key] = size
         if len(self.added) > MAX_REMEMBERED:
@@ -217,6 +233,8 @@ class Arrivals:
             store = self._transfer.store
             parent = stored_parent(store, self._objects, self._root(), key)
             new = await run_in_thread(read_arrival, store, key, parent, abandon_on_cancel=True)
+            if new and row and row.may_mark_directory and await self._marks_directory(new):
+                new = None
             if new and stat.S_ISREG(new.attr.mode) and as_directory(store) is None:
                 # see StoredObject.is_foreign
                 new = new._replace(info=new.info._replace(modified_ns=new.attr.mtime_ns))
@@ -241,6 +259,14 @@ class Arrivals:
                 del publisher.claimed[key]
             claim.set()
             publisher.review(key)
+
+    async def _marks_directory(self, new: Arrival) -> bool:
+        """Returns whether an object is an empty one of another program, and has objects below it."""
+        store, info = self._transfer.store, new.info
+        if new.attr.size or is_from_ckptfs(info) or as_directory(store) is not None:
+            return False
+        below = partial(store.list, info.key + "/", deep=True)
+        return bool((await run_in_thread(below, abandon_on_cancel=True)).objects)
 
     async def _add_named(self, key: str, tracker: Arrival) -> None:
         """Adds the checkpoint that another job's `latest` names, so that it never comes after its tracker."""
@@ -291,7 +317,8 @@ class Arrivals:
                 old.mode,
                 old.size,
             )
-            if is_same or stat.S_ISDIR(old.mode):
+            is_relinked = row.is_relinked(listed_object(row.key, new.info))
+            if (is_same and not is_relinked) or stat.S_ISDIR(old.mode):
                 return True
         # With a bucket, a large version shows that the cluster has saved a file (writeback.others.object_check).
         is_saved = old.version >= MAX_VERSION and as_directory(transfer.store) is None

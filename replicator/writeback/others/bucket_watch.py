@@ -30,6 +30,7 @@ from fs.storage.directory.tree import parent_of
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.ownership import Ownership
 from fs.threads import for_each, in_slices, run_in_thread
+from replicator.writeback.others import unshown
 from replicator.writeback.others.arrivals import Arrivals
 from replicator.writeback.others.listed_changes import (
     ListedChange,
@@ -74,6 +75,8 @@ class BucketWatch:
         self._arrivals = arrivals
         self._check = check
         self.copies = UnfinishedCopies(publisher, arrivals)
+        self._unshown = unshown.UnshownObjects(publisher)
+        self._has_listed = False
         self._ownership = ownership
         self._comparison = ListingComparison(publisher.differences, self._transfer, arrivals, check)
         self._nursery: trio.Nursery | None = None
@@ -125,6 +128,17 @@ class BucketWatch:
             done = self._running.get(prefix)
             if done is not None and (is_for_command or not self._is_saved_in(prefix)):
                 await done.wait()
+
+    async def look_once(self) -> None:
+        """Reads the first page for the `warnings` of a command that comes before the first sweep. Raises StoreError."""
+        if not self._has_listed:
+            self._has_listed = True
+            await self._unshown.note(await self._list("", "", is_deep=True))
+
+    def warnings(self, path: str, *, with_name: bool) -> list[str]:
+        """Tells of the objects at or below a key that the mount cannot show. Only the publishing node follows them."""
+        is_current = self._transfer.may_commit()
+        return self._unshown.warnings(path, with_name=with_name) if is_current else []
 
     def _is_saved_in(self, prefix: str) -> bool:
         """Returns whether a directory was just made, has the newest checkpoints, or those of a running job."""
@@ -238,6 +252,8 @@ class BucketWatch:
             async for change in in_slices(await self._comparison.changes(listing))
             if self._failed.get(change.id, (now_s,))[0] <= now_s and not self._keeps_name(change)
         ]
+        await self._unshown.note(listing)
+        self._has_listed = True
         self._require_term()
         # Before their names appear, so that no command and no keeper takes the first files for a whole save.
         await self.copies.note(listing, changes)
@@ -284,6 +300,7 @@ class BucketWatch:
             if not self._was_full:
                 log.warning(NO_ROOM, url)
             self._was_full = True
+            self._unshown.note_failure(key, unshown.NO_ROOM)
             return False
         try:
             if row is None:
@@ -291,6 +308,8 @@ class BucketWatch:
             if self._has_entries(key):
                 # A rule has expired only the object of the directory, which has its owner and mode.
                 await self._check.check([] if row.is_foreign else [row])
+            elif listed is not None and listed.etag == row.etag and row.is_relinked(listed):
+                await self._arrivals.follow(key, row, is_needed=True)
             # Otherwise the check has queued an upload, or has found the same contents.
             elif objects.get(key) == row and (key.endswith("/") or self._check.lacks(row)):
                 is_followed = await self._arrivals.follow(key, row, is_needed=True)
@@ -301,6 +320,8 @@ class BucketWatch:
                         self._check.note_removed(key)
         except StoreRefused as error:  # for example, it has a colleague's key of KMS
             log.warning("the mount cannot show a change in the store: %s", error)
+            if row is None:
+                self._unshown.note_failure(key, unshown.REFUSED)
         return objects.get(key) != row
 
     def _keeps_name(self, change: ListedChange) -> bool:

@@ -25,6 +25,7 @@ class Listing(NamedTuple):
     """The keys below *prefix* that follow *after*, up to *last* (None: to the end).
 
     Unless it *is_deep*, it has only the entries of that directory, and *trees* are its subdirectories.
+    *shadowed*: see fs.storage.base.Page.
     """
 
     prefix: str
@@ -34,6 +35,7 @@ class Listing(NamedTuple):
     trees: list[str]
     began_ns: int
     is_deep: bool
+    shadowed: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, store: ObjectStore, prefix: str, after: str, *, is_deep: bool) -> Listing:
@@ -46,7 +48,9 @@ class Listing(NamedTuple):
             page = store.list(prefix, deep=is_deep, token=page.next_token)
         ends = [*(one.key for one in page.objects), *(tree + LAST for tree in page.prefixes)]
         last = None if page.next_token is None else max(ends)
-        return cls(prefix, after, last, page.objects, page.prefixes, began_ns, is_deep)
+        return cls(
+            prefix, after, last, page.objects, page.prefixes, began_ns, is_deep, page.shadowed
+        )
 
     def covers(self, key: str) -> bool:
         is_early = key <= self.after and bool(self.after)
@@ -59,6 +63,12 @@ class Listing(NamedTuple):
 
 def _is_empty(page: Page) -> bool:
     return page.next_token is not None and not (page.objects or page.prefixes)
+
+
+def _first_from(keys: list[str], start: str) -> str:
+    """Returns the first of some sorted keys that is not before *start*; "" if there is none."""
+    position = bisect.bisect_left(keys, start)
+    return keys[position] if position < len(keys) else ""
 
 
 class ListedChange(NamedTuple):
@@ -97,15 +107,18 @@ class ListingComparison:
         changes, keys = [], sorted(one.key for one in listing.objects)
         async for listed in in_slices(listing.objects):
             if (row := self._objects.get(listed.key)) is None:
-                is_changed = self._arrivals.is_missed(listed.key)
+                is_marker = not listed.size and _first_from(keys, listed.key + "/").startswith(
+                    listed.key + "/"
+                )
+                is_changed = not is_marker and self._arrivals.is_missed(listed.key)
             else:
                 is_other = row.etag != listed.etag and not row.key.endswith("/")
-                is_changed = is_other or self._check.lacks(row)
+                is_changed = is_other or row.is_relinked(listed) or self._check.lacks(row)
             if is_changed and not self._differences.is_changing(listed.key):
                 changes.append(ListedChange(listed.key, row, listed))
         async for row in in_slices(self._rows(listing)):
             # A directory needs no object of its own, if others lie below it.
-            following = "".join(keys[bisect.bisect_left(keys, row.key) :][:1])
+            following = _first_from(keys, row.key)
             is_listed = (
                 following.startswith(row.key) if row.key[-1] == "/" else following == row.key
             )

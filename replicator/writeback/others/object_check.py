@@ -245,18 +245,20 @@ class ObjectCheck:
         if isinstance(answer, ObjectMissing):  # STOP has gone; missing weights must fail `wait`
             is_of_save = kind_of(found.key, in_save=recognise(found.key) is not None) in OF_SAVE
             return self._is_theirs(found) and not is_of_save
-        if not isinstance(answer, ObjectInfo) or not self._is_named_file(found):
+        if not isinstance(answer, ObjectInfo) or not self._has_name(found):
             return False
         if found.names and kind_of(found.key, may_point=True) is POINTER:
             return True  # a conflict would keep the next saves from moving `latest`
+        if stat.S_ISLNK(found.mode):
+            return found.is_foreign
         if self._transfer.remote is not None:
             return found.version < MAX_VERSION  # the versions that a cluster saves are larger
         source = self._transfer.arena.sources.of(found.ino, found.version)
         return found.is_foreign or source is Source.STORE
 
     def _is_theirs(self, found: StoredObject) -> bool:
-        """Returns whether a file shows an object that another program has put into a bucket."""
-        return self._is_bucket and found.is_foreign and self._is_named_file(found)
+        """Returns whether a file or a symlink shows an object that another program has put into a bucket."""
+        return self._is_bucket and found.is_foreign and self._has_name(found)
 
     async def _is_remainder(self, found: StoredObject) -> bool:
         """Returns whether a file is a small one of a checkpoint whose weights neither a bucket nor a node has.
@@ -282,9 +284,14 @@ class ObjectCheck:
         return is_evicted and (remote is None or not remote.has(found.ino))
 
     def _is_named_file(self, found: StoredObject) -> bool:
+        return stat.S_ISREG(found.mode) and self._has_name(found)
+
+    def _has_name(self, found: StoredObject) -> bool:
+        """Returns whether the mount has a file or a symlink for an object."""
         attr = self._transfer.paths.find(found.key)
         is_here = self._records.is_publisher()  # other nodes know only the names that they use
-        return stat.S_ISREG(found.mode) and (attr is not None or not is_here)
+        is_file_or_link = stat.S_ISREG(found.mode) or stat.S_ISLNK(found.mode)
+        return is_file_or_link and (attr is not None or not is_here)
 
     def _is_of_rival(self, answer: ObjectInfo | StoreError) -> bool:
         return (

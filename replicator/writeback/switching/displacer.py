@@ -8,11 +8,11 @@ import stat
 from dataclasses import dataclass
 from functools import partial
 
+from fs.metadata.bucket_entries import read_object
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectChanged, ObjectMissing
 from fs.storage.retry import KeyRefused
 from fs.threads import run_in_thread
-from fs.types import SYMLINK_MAX_BYTES
 from replicator.saves.site import Names
 from replicator.writeback.context import CutOutdated, TransferContext
 from replicator.writeback.cutting.cuts import Cuts
@@ -88,8 +88,10 @@ class Displacer:
         version, store = Version.of_object(source), self.transfer.store
         try:
             if stat.S_ISLNK(source.mode):
-                read = partial(store.read, source.key, SYMLINK_MAX_BYTES)
-                target, _ = await self.transfer.caller.attempt(key, "reading", read)
+                read = partial(read_object, store, source.key)
+                _, target = await self.transfer.caller.attempt(key, "reading", read)
+                if target is None:
+                    raise ObjectChanged(f"{store.url(source.key)} is no longer a symlink")
                 await self.writer.put(key, version, target, check)
             else:
                 await self.writer.copy(key, version, source, check)

@@ -428,12 +428,12 @@ class ObjectWriter:
     async def delete(self, key: str, check: Check) -> None:
         """Deletes an object."""
         found = self._transfer.objects.get(key)
-        if found is not None and not found.etag and as_directory(self._transfer.store) is None:
-            # a directory without an object of its own
+        directory = as_directory(self._transfer.store)
+        has_no_object = found is not None and not found.etag and directory is None  # a directory
+        if has_no_object and not self._transfer.store.limits.has_aliases:
             await self._transfer.announce(self._record(key, None), None)
             return
 
-        directory = as_directory(self._transfer.store)
         unlocked = self._unlocked_for(found) if directory and found else []
         attrs = {prefix: self._transfer.paths.find(prefix) for prefix in unlocked}
         relocked = [

@@ -1,6 +1,7 @@
 """A small Lightning run: lightning_fit.py DIRECTORY MAX_STEPS [resume].
 
 Prints as JSON: a digest of the final weights, the step at which it started, and the best and the last checkpoint.
+With LINK_LAST=1 it keeps the two newest checkpoints, and last.ckpt is a symlink to the newer one.
 With STOP_IN_SAVE=N it freezes in the middle of the Nth last.ckpt: that moment is too short to hit from outside.
 """
 
@@ -68,13 +69,14 @@ def main() -> None:
     lightning.seed_everything(11)
     inputs = torch.randn(160, 16)
     data = torch.utils.data.TensorDataset(inputs, inputs.square().sum(1, keepdim=True))
+    is_linked = "LINK_LAST" in os.environ
     saver = ModelCheckpoint(
         dirpath=root / "checkpoints",
         filename="{step}",
-        monitor="loss",
-        mode="min",
+        monitor="step" if is_linked else "loss",
+        mode="max" if is_linked else "min",
         save_top_k=2,
-        save_last=True,
+        save_last="link" if is_linked else True,
         every_n_train_steps=5,
     )
     first_step = FirstStep()

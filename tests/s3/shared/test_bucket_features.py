@@ -203,3 +203,18 @@ def test_doctor_tries_the_storage_class(environment, proxy, bucket) -> None:
     s3 = {"endpoint_url": proxy.url, "storage_class": "STANDRAD_IA"}
     (finding,) = check_store(Settings(durable=f"s3://{bucket.name}/{PREFIX}", s3=s3))
     assert finding.level == "fail" and "cannot upload" in finding.found
+
+
+@pytest.mark.parametrize("has_owner", [False, True])
+def test_links_of_other_mounts_are_listed_as_symlinks(store, bucket, proxy, has_owner) -> None:
+    if has_owner:  # the links are newer than the first mount
+        put(bucket, OWNER_KEY, b"{}", Metadata={"ckptfs-marked-since-ns": "1"})
+        store.read(OWNER_KEY, 10)
+    for number in range(5 * BATCH_OBJECTS):
+        put(bucket, f"best_{number}.json", b"1", Metadata={"mode": str(0o100644)})
+    put(bucket, "step=20.ckpt", bytes(5000))
+    for name, target in ("last.ckpt", b"/elsewhere"), ("resume", b"step=20.ckpt"):
+        put(bucket, name, target, Metadata={"mode": str(0o120777)})
+    put(bucket, "latest", b"", Metadata={"--symlink-target": "step=20.ckpt"})
+    assert symlinks(store) == symlinks(store) == ["last.ckpt", "latest", "resume"]
+    assert proxy.count("head_object") <= 3 * BATCH_OBJECTS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import random
 import stat
 
@@ -11,9 +12,11 @@ import pytest
 from fs.errors import FsError
 from fs.metadata import following_catalog
 from fs.metadata.store_identity import WrongStore, adopt, adopt_read_only
+from fs.storage.aliases import AliasedStore
 from fs.storage.base import StoreRefused
 from tests.support.nodes.discovery_node import DiscoveryNode, filled
 from tests.support.nodes.durable_node import contents, run
+from tests.support.nodes.memory_store import MemoryStore
 
 
 def follower(directory, store):
@@ -107,6 +110,26 @@ def test_arena_with_changes_is_not_mounted_read_only(tmp_path) -> None:
         async with node.running():
             await node.drained()
         adopt_read_only(node.index, "memory:")
+        node.close()
+
+    run(main)
+
+
+def test_reader_follows_the_links_and_markers_of_other_tools(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(following_catalog, "FRESH_S", 0.0)
+    store = MemoryStore(is_like_ceph=True, now_ns=itertools.count(step=10**9).__next__)
+    store.put("run", b"", {})
+
+    async def main() -> None:
+        node = follower(tmp_path, AliasedStore(store))
+        assert stat.S_ISREG((await node.find("run")).mode)
+        for target in ("step_1", "step_2"):
+            store.put("run/geesefs", b"", {"--symlink-target": target})
+            store.put("run/s3fs", target.encode(), {"mode": str(0o120777)})
+            store.put("run/rclone.rclonelink", target.encode(), {})
+            for name in ("geesefs", "s3fs", "rclone"):
+                assert await node.readlink(f"run/{name}") == target.encode()
+        assert await node.names("run") == ["geesefs", "rclone", "s3fs"]
         node.close()
 
     run(main)
