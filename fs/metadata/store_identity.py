@@ -27,6 +27,13 @@ def recorded_store(index: Index) -> str | None:
     return None if store is None else store.decode()
 
 
+def rename_store(index: Index, described: str) -> None:
+    """Records that the same store is reached by another path now."""
+    if recorded_store(index) is not None:
+        with index.transaction():
+            index.set_note(STORE_NOTE, described.encode())
+
+
 def arena_id(index: Index) -> str:
     """Returns the random id of this arena; creates it on first use."""
     known = index.note(ARENA_NOTE)

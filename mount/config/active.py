@@ -49,6 +49,13 @@ def save_for_mount(run: RunDir, loaded: LoadedSettings) -> None:
     _write(run, {CONFIG_FILE: _encode(loaded)})
 
 
+def save_store(run: RunDir, url: str) -> None:
+    """Replaces the URL of the store in the settings of an ended mount. Raises CkptfsError."""
+    before, replace = read(run), msgspec.structs.replace
+    now = replace(before, settings=replace(before.settings, durable=url))
+    _write(run, {CONFIG_FILE: msgspec.json.encode(now)})
+
+
 def _encode(loaded: LoadedSettings) -> bytes:
     path = None if loaded.path is None else os.path.abspath(loaded.path)
     return msgspec.json.encode(ActiveSettings(loaded.settings, loaded.origins, path, loaded.given))

@@ -25,7 +25,7 @@ from mount.run.leaving import guard
 from mount.run.leaving.departure import EndOptions, JobDeparture
 from mount.run.leaving.other_commands import await_other_commands, tell_of_end
 from mount.run.leaving.restart_follows import RestartRule
-from mount.run.leftovers import leftovers
+from mount.run.leftovers import leftovers, other_names
 from mount.run.meeting.failed_starts import FailedStarts
 from mount.run.meeting.venues import meet
 from mount.run.mounting import fallback
@@ -97,6 +97,7 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
         if entry is not None:
             # only a mount uploads the files that an earlier start has left in RAM
             has_ram = os.access(run.path, os.X_OK) and run.has_data()
+            has_ram = has_ram or other_names.last_start(run, settings) is not None
             why_bare = "" if has_ram else allocation.why_ranks_miss_mount(step, mount.command)
             action, meeting = entry.take_turn(
                 meeting, settings, obstacle=obstacle, why_bare=why_bare, takes_over=mount.takes_over
@@ -114,7 +115,7 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
             # the first node of the last job has ended, and this one may still be freeing its memory
             patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0
             try:
-                lock_fd = _reserve_name(stack, mount, step, patience_s)
+                lock_fd = _reserve_name(stack, mount, step, patience_s, joins=action is Action.JOIN)
             except BaseException:
                 meeting.close(set())
                 raise
@@ -167,13 +168,23 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
 
 
 def _reserve_name(
-    stack: contextlib.ExitStack, mount: JobMount, step: JobStep, patience_s: float
+    stack: contextlib.ExitStack,
+    mount: JobMount,
+    step: JobStep,
+    patience_s: float,
+    *,
+    joins: bool = False,
 ) -> int:
-    """Takes the mount's name on this node, and frees the RAM of ended jobs. Returns the lock for the guard."""
+    """Takes the mount's name on this node, and the RAM of its last start. Frees that of other ended jobs.
+
+    Returns the lock for the guard. *joins*: its job has a mount already.
+    """
     if step.idle_nodes:
         opening.warn(["only this node of the job gets the mount; start `ckptfs run` with srun"])
     lock_fd = stack.enter_context(places.reserved(mount.run, patience_s))
     mount.require_free_name()
+    if not joins:
+        other_names.take_ram(mount.run, mount.settings)
     stack.enter_context(leftovers.freed_beside(mount.run))
     return lock_fd
 

@@ -13,6 +13,7 @@ from fs.storage.options import S3Options, open_store, preload_store
 from mount.config import loader
 from mount.config.settings import Settings
 from mount.run.claiming.claim import JobClaim
+from mount.run.leftovers.other_names import last_start
 from mount.run.mounting import covering
 from mount.run.mounting.job_mount import JobMount
 from mount.run.mounting.obstacles import find_obstacle
@@ -60,7 +61,8 @@ def prepare_process(
     if view.covered is not None:
         step = allocation.in_shared_directory(step, os.environ)
         has_peers = step.most_nodes > 1 and not settings.read_only
-        name = places.job_name(settings, step)
+        own = RunDir(places.job_name(settings, step), base_dir(namespaces.true_identity().uid))
+        name = (last_start(own, settings) or own).name  # it reuses the room of that start
         obstacle = find_obstacle(view.covered, name, in_cluster=has_peers, has_tasks=has_tasks)
         if has_peers:
             importlib.import_module("mount.run.claiming.ports")  # the daemons need its imports too

@@ -28,6 +28,7 @@ from mount.console.output import say_error
 from mount.protocol.job_notes import PULSE
 from mount.run.claiming.entry import bare_line
 from mount.run.claiming.survey import OTHERS, Survey
+from mount.run.leftovers.other_names import last_start
 from mount.run.meeting.meeting import Meeting
 from mount.run.mounting.job_mount import JobMount
 from mount.run.node import opening, places
@@ -67,12 +68,13 @@ def require_valid_options(mount: JobMount, loaded: LoadedSettings, obstacle: str
 
 def _require_no_newer_save(mount: JobMount, obstacle: str) -> None:
     """Raises CkptfsError if the job would resume from an older save than the RAM of this node has."""
-    if os.path.exists(mount.run.index):
+    run = last_start(mount.run, mount.settings) or mount.run
+    if os.path.exists(run.index):
         from mount.run.leftovers.freeing import describe_newer_saves  # slow to import
 
-        with places.reserved(mount.run, CLAIM_S):
+        with places.reserved(run, CLAIM_S):
             mount.require_free_name()
-            if mount.earlier_settings() and (saves := describe_newer_saves(mount.run)):
+            if last_start(run, mount.settings) is run and (saves := describe_newer_saves(run)):
                 raise CkptfsError(
                     f"cannot mount, because {obstacle}. Not running without a mount, because {saves}"
                 )

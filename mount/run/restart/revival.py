@@ -133,6 +133,7 @@ class Revival:
         rules = RulesRecord(self._settings.rules, private.config().node, time.time_ns())
         txn = Txn().put(schema.WRITER_KEY, GATE).put(schema.RULES_KEY, rules.encode())
         txn.put(schema.OWNER_ID_KEY, owner_id.encode())
+        txn.put(schema.STORE_KEY, self._store.describe().encode())  # its path may have changed
         # New members then get a snapshot, and not the log with the addresses of earlier members.
         for _ in range(SNAPSHOT_WRITES):
             await etcd.txn(txn)

@@ -123,7 +123,6 @@ def test_printed_upload_keeps_the_commit_rule(site):
     )
 
 
-@pytest.mark.xfail(strict=True, reason="RAM is found by the name of its mount")
 def test_store_under_another_spelling_is_warm(site):
     (link := site.base / "scratch").symlink_to(site.store)
     assert (
@@ -133,7 +132,6 @@ def test_store_under_another_spelling_is_warm(site):
     assert "resumed step_3" in over(site, LATEST).succeeds()
 
 
-@pytest.mark.xfail(strict=True, reason="RAM is found by the name of its mount")
 def test_name_with_the_job_id_is_warm(site):
     kill_when_ready(over(site, f"{AT_RISK}; echo ready; await never", "--name", "train-7"))
     assert "resumed step_3" in over(site, LATEST, "--name", "train-8").succeeds()
