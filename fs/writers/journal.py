@@ -4,6 +4,7 @@ A row is a process ("<number>/") or one of its changes ("<number>/<serial>").
 
 Invariants:
 - The rows of a process are stored and sent only once it has to do with weights, so that `tar x` costs nothing.
+  Of any other process that has changed files in place, one row says so after its end.
 - Stored rows are in the index, which survives the worker. A full index fails no system call.
 - Requests can overtake each other. A row has arrived only if no request with an older value of it was still running.
 - A process keeps its last KEPT_SAVES saves, and at most MAX_WRITES changes. Processes that have ended make room first.
@@ -26,7 +27,7 @@ from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_staged, recognise
 from fs.checkpoints.records import Ending, replace
 from fs.metadata.database import Index
-from fs.types import Source
+from fs.types import InodeNumber, Source
 from fs.writers.bursts import saves_of
 from fs.writers.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
 
@@ -36,7 +37,7 @@ MAX_ENDED, MAX_ROWS = 64, 4096  # of a node
 MIN_WRITES, MAX_WRITES, MAX_LOADED = 32, 512, 16  # of a process
 KEPT_SAVES = KEPT_VERSIONS = 5
 MAX_KEY_LENGTH = 1024
-MAX_OPEN_KEYS, MAX_EDITS = 16, 4
+MAX_OPEN_KEYS, MAX_EDITS, MAX_CHANGED = 16, 4, 64
 CLOSE_NS = 250 * 10**6  # the transaction of a close has taken its row along by then
 RECENT_DEATH_NS = 120 * 10**9  # the last keeper may not have handled such a one
 EntryId = tuple[int, int]  # the number of a process, and a serial
@@ -103,7 +104,7 @@ class Journal:
                 if was_killed and (has_open or not is_running(process.writer)):
                     interrupted.add(number)
         for number, process in self._processes.items():
-            if process.writes or process.writer.edits:
+            if process.writes or process.writer.edits or _is_mere_editor(process):
                 self._share(process)
             if number in interrupted and process.is_shared:
                 self._report_end(process, self.now_ns())
@@ -199,6 +200,12 @@ class Journal:
         self._update(process, edits=tuple(edits[-MAX_EDITS:]))
         self._share(process)
 
+    def note_change(self, number: int, ino: InodeNumber, mtime_ns: int) -> None:
+        """Notes that a process is about to change a file in a way that has no entry. *mtime_ns*: of the file."""
+        process = self._processes.get(number)
+        if process is not None and ino not in dict(changed := process.writer.changed):
+            self._update(process, changed=(*changed, (ino, mtime_ns))[-MAX_CHANGED:])
+
     def end(self, number: int, status: int | None) -> None:
         """Notes the end of a process. *status*: as wait(2) returns it; None if it is unknown."""
         process = self._processes.get(number)
@@ -206,6 +213,8 @@ class Journal:
             self._share(process)
         if process is None or not process.is_shared or (status == 0 and self._only_reads(process)):
             self.forget(number)
+            if process is not None and process.writer.changed:
+                self._keep_editor(process.writer, status)
             return
         self._processes[number] = self._processes.pop(number)
         self._update(
@@ -216,6 +225,14 @@ class Journal:
         if process.writer.has_died:
             self.failed_ns = process.writer.ended_ns
         self._report_end(process, process.writer.ended_ns)
+        self._make_room()
+
+    def _keep_editor(self, writer: Writer, status: int | None) -> None:
+        """Records the end of a process that has saved nothing. Without parent and loads, it belongs to no job."""
+        alone = replace(writer, parent=None, loaded=(), reads=(), ended_ns=self.now_ns())
+        ended = replace(alone, status=status or 0, is_status_unknown=status is None)
+        self._share(self._processes.setdefault(writer.id[1], _Process(ended)))
+        self.outdated.add(_name_of(writer.id[1], 0))  # no transaction may follow
         self._make_room()
 
     def _only_reads(self, process: _Process) -> bool:
@@ -327,8 +344,9 @@ class Journal:
     def _make_room(self) -> None:
         processes = self._processes.values()
         ended = [process for process in processes if process.writer.ended_ns]
-        deaths = [process for process in ended if process.writer.has_died][-MAX_ENDED // 2 :]
-        ended.sort(key=deaths.__contains__)  # a recovery may still need these
+        deaths = [one for one in ended if one.writer.has_died and not _is_mere_editor(one)]
+        ended.sort(key=deaths[-MAX_ENDED // 2 :].__contains__)  # a recovery may still need these
+        ended.sort(key=lambda one: one.writer.has_died if _is_mere_editor(one) else 2)
         for process in ended[:-MAX_ENDED]:
             self.forget(process.writer.id[1])
         while sum(len(process.writes) for process in processes if process.is_shared) > MAX_ROWS:
@@ -408,6 +426,14 @@ class Journal:
                 if self._value_of(name) is None:
                     self._note_unsent(name)
         self.has_gaps = False
+
+
+def _is_mere_editor(process: _Process) -> bool:
+    """Returns whether the record has a process only because of `Journal.note_change`."""
+    writer = process.writer
+    return bool(writer.ended_ns and writer.changed) and not (
+        process.writes or writer.edits or writer.loaded
+    )
 
 
 def _is_about_weights(write: Write) -> bool:

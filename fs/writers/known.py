@@ -61,7 +61,7 @@ class KnownWriters:
             rows.writes[serial] = row
             if row.replaced_ns is not None:
                 self._overwrites[row.key] = row
-            if row.kind in (Kind.FILE, Kind.DELETE):
+            if row.kind in (Kind.FILE, Kind.MOVE, Kind.DELETE):
                 self._by_ino.setdefault(row.ino, set()).add(row)
         elif not serial:
             rows.writer = row
@@ -117,6 +117,23 @@ class KnownWriters:
 
     def deleter_of(self, ino: InodeNumber) -> Writer | None:
         return self.get(deletion.writer) if (deletion := self.deletion_of(ino)) else None
+
+    def renamers_of(self, ino: InodeNumber) -> list[Writer]:
+        return self._all({write.writer for write in self._entries(ino, Kind.MOVE)})
+
+    def replacer_of(self, file: SavedFile) -> Writer | None:
+        """Returns the process that has last overwritten a key, if it has found this version there."""
+        write = self._overwrites.get(file.key)
+        return self.get(write.writer) if write and write.replaced_ns == file.mtime_ns else None
+
+    def editors(self) -> dict[InodeNumber, list[Writer]]:
+        """Returns the processes that have each inode in their `changed`."""
+        editors: dict[InodeNumber, list[Writer]] = {}
+        ids = (one for one, rows in self._rows.items() if rows.writer and rows.writer.changed)
+        for writer in self._all(ids):
+            for ino, _ in writer.changed:
+                editors.setdefault(ino, []).append(writer)
+        return editors
 
     def last_write(self, ino: InodeNumber) -> Write | None:
         """Returns the entry of the process that has created or truncated an inode last."""

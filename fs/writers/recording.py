@@ -342,6 +342,9 @@ class RecordingVfs:
                 replaced=self._with_text(write.key, old),
             )
         with self._recording(write):
+            is_unshared = write is not None and not self._journal.has_saved(write.writer[1])
+            if is_unshared and write and moved and kind_of(write.key, moved.size) is WEIGHTS:
+                self._note_change(op, write.key, moved)  # agent.state, which only its size tells
             await self._vfs.rename(source, destination, flags, op)
 
     # contents
@@ -352,6 +355,8 @@ class RecordingVfs:
         fh, attr = await self._vfs.create(parent, name, mode, flags, op)
         if fh & FH_WRITABLE and attr.nlink and (flags & os.O_TRUNC or not flags & os.O_APPEND):
             self._begin(op, self._paths.key(parent, name), attr, None)
+        elif fh & FH_WRITABLE and attr.nlink:
+            self._note_change(op, self._paths.key(parent, name), attr)
         return fh, attr
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
@@ -368,6 +373,8 @@ class RecordingVfs:
             return fh
         may_continue = not (old.size and flags & os.O_TRUNC)
         is_continued = may_continue and self._entries.reopen(ino, self._writer_of(op))
+        if not (flags & os.O_TRUNC or is_continued):
+            self._note_change(op, key, old)
         if flags & os.O_TRUNC and not is_continued:
             self._begin(op, key, old, old, replaced)
         elif not flags & os.O_APPEND and kind_of(key, old.size) is WEIGHTS:
@@ -380,6 +387,8 @@ class RecordingVfs:
         old = self._index.attr(ino)
         if change.size == 0 and old is not None and self._vfs.open_files.has_writers(ino):
             self._begin(op, self._key_of(ino), old, old)
+        elif change.size is not None and old is not None:
+            self._note_change(op, self._key_of(ino), old)
         if change.mtime_ns is not None:
             self._entries.note_time(ino, self._writer_of(op), change.mtime_ns)
         return await self._vfs.setattr(ino, change, op)
@@ -393,6 +402,11 @@ class RecordingVfs:
         await self._vfs.release(fh)
         if not self._vfs.open_files.is_open(fh & FH_INO_MASK):
             self._entries.end_read(fh & FH_INO_MASK)
+
+    def _note_change(self, op: Op, key: str | None, old: Attr) -> None:
+        if key is not None and not is_aside(key) and kind_of(key) is not LOG:
+            ino = self._index.node_ids.ino(old.ino)
+            self._journal.note_change(self._writer_of(op), ino, old.mtime_ns * bool(old.size))
 
     def _key_of(self, node: int) -> str | None:
         return next(iter(self._paths.current_keys(node)), None)

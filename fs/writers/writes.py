@@ -1,7 +1,7 @@
 """The record of writers: which process has changed which name, and how it has ended. Pure.
 
 Invariants:
-- A file that is appended to, or changed in place, has no entry.
+- A file that is appended to, or changed in place, has no entry. Its process only notes the inode in `Writer.changed`.
 - An entry is written before its call runs, so it may describe a change that never happened. Compare it with the file.
 """
 
@@ -130,6 +130,8 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     reads: tuple[FileRead, ...] = ()  # one for each role
     is_status_unknown: bool = False
     edits: tuple[Write, ...] = ()  # numbered weights that it has open to change them in place
+    # the last files that it has opened to change them, or renamed without an entry; with their mtimes before (0: empty)
+    changed: tuple[tuple[InodeNumber, int], ...] = ()
 
     @property
     def has_died(self) -> bool:

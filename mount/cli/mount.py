@@ -541,6 +541,7 @@ def _print_unmounted(
             f"unmounted {mountpoint}; its files stay in RAM ({size_text(_used_bytes(done.run))}){disk} for the next "
             f"mount; to free the memory: ckptfs umount {done.run.name} --discard"
         )
+    say_warnings(drained.undeleted)
     pending = done.pending
     if pending is not None and pending.skipped and not quiet:
         size = sum(each.size_bytes for each in pending.skipped)

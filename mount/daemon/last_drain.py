@@ -18,7 +18,7 @@ import trio
 from fs.fuse.callers import unmounts
 from fs.fuse.takeover import OpenTable
 from fs.threads import run_in_thread
-from mount.control.handlers.drain import drain_before_exit
+from mount.control.handlers.drain import drain_before_exit, uploads_last
 from mount.daemon.supervision import units
 from mount.daemon.unstored_log import UnstoredLog
 from mount.monitoring.log_format import one_line
@@ -94,6 +94,9 @@ class LastDrain:
         return answer.unsaved_count
 
     async def _report(self, answer: DrainAnswer) -> None:
+        if self._node.keeper is not None and uploads_last(self._node):
+            for line in await self._node.keeper.undeleted():
+                self._say(logging.WARNING, line, syslog.LOG_WARNING)
         safe = "durable" if self._node.cluster is None else "on other nodes"
         if not answer.unsaved_count:
             excluded = answer.skipped_count

@@ -275,10 +275,14 @@ class WaitAnswer(RemainingFiles):
 
 
 class DrainAnswer(RemainingFiles):
-    """The end of a drain. Unlike *skipped_count*, *skipped_files* counts no directories."""
+    """The end of a drain. Unlike *skipped_count*, *skipped_files* counts no directories.
+
+    *undeleted*: lines about the deleted files that the store keeps, if no node stays.
+    """
 
     skipped_files: int = 0
     skipped_bytes: int = 0
+    undeleted: list[str] = []
 
 
 class PersistAnswer(Answer):
@@ -456,10 +460,14 @@ class LookAnswer(Answer):
 
 
 class AcceptAnswer(Answer):
-    """*series*: 1 if the keeper has changed a series, else 0. *has_too_many_files*: as in `WaitAnswer`."""
+    """*series*: 1 if the keeper has changed a series, else 0. *has_too_many_files*: as in `WaitAnswer`.
+
+    *undeleted*: as in `DrainAnswer`.
+    """
 
     series: int = 0
     has_too_many_files: bool = False
+    undeleted: list[str] = []
 
 
 class StatesAnswer(Answer):

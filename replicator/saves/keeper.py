@@ -42,6 +42,7 @@ from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.listing import is_pointer
 from replicator.saves.evidence.outputs import is_output
 from replicator.saves.evidence.parts import grouped, parts_of
+from replicator.saves.letting_go import undeleted
 from replicator.saves.recovery.absences import Absences
 from replicator.saves.recovery.expiry import Expiry
 from replicator.saves.recovery.new_mount import plan_together
@@ -528,11 +529,22 @@ class Keeper:
                 continue
             if not unfinished or not await self.site.find_silent(self._reviewer.writers(saves)):
                 series.accept(now_ns)
+        if sparing := [
+            one for one in self.book.series.values() if one.spared and one.overlaps(path)
+        ]:
+            with contextlib.suppress(CkptfsError):
+                await self.site.catch_up_writers()
+            for series in sparing:
+                series.wake()  # its job may have ended since an earlier wait
         await self.until_reviewed(path)
         while not self.book.unchecked.isdisjoint(found):  # until then they get no target
             await self.book.progress.next.wait()
             await self.until_reviewed(path)
         return bool(found)
+
+    async def undeleted(self) -> list[str]:
+        """Describes the deleted files that the store keeps."""
+        return [] if self._store is None else await undeleted(self.book, self.names, self._store)
 
     async def until_held(self, path: str) -> None:
         """Returns when no series at or below a path waits for replicas."""

@@ -211,6 +211,9 @@ class StoreSide(Protocol):
     async def deleted_below(self, directories: Iterable[str]) -> set[InodeNumber]:
         """Returns the inodes without a name that still have an object below some directories."""
 
+    def spared_keys(self, series: KeptSeries) -> dict[str, InodeNumber]:
+        """Returns the keys of the objects whose deletion was put off for a series, except spare copies."""
+
     def forget(self, name: str) -> None:
         """Forgets a series whose directories were removed."""
 

@@ -53,9 +53,13 @@ async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
         return await _drain(node, request, job)
     await node.keeping.accept(b"")
     answer = await _drain(node, request, job)
-    if not answer.timed_out and (await node.keeping.accept(b"")).series:
+    if answer.timed_out:
+        return answer
+    if (accepted := await node.keeping.accept(b"")).series:
         # the keeper has heard of a change or an exit only during the uploads
-        return await _drain(node, request, job)
+        answer = await _drain(node, request, job)
+        accepted = await node.keeping.accept(b"") if accepted.undeleted else accepted
+    answer.undeleted = accepted.undeleted
     return answer
 
 

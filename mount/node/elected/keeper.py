@@ -64,7 +64,9 @@ async def accept(node: Node, request: AcceptRequest, job: Job) -> AcceptAnswer:
         await keeper.until_held(key)
     series = keeper.book.series.values()
     return AcceptAnswer(
-        int(is_news), any(each.has_too_many_files() and each.overlaps(key) for each in series)
+        int(is_news),
+        any(each.has_too_many_files() and each.overlaps(key) for each in series),
+        await keeper.undeleted() if user.is_manager and not key else [],
     )
 
 

@@ -58,7 +58,7 @@ class JobDeparture:
     ) -> int:
         """Leaves with all nodes but the *silent* ones. *keeps*: the files stay in RAM for the next start."""
         mount, team, began_ns = self._mount, self._team, self._command.began_ns
-        problem, left, period = upload
+        problem, left, period, undeleted = upload
         speaks, stored = team.speaks, None
         if speaks and mount.uploads:  # all nodes wait for this search, so it begins first
             stored = ThreadPoolExecutor(1).submit(
@@ -76,6 +76,8 @@ class JobDeparture:
         if stored is not None:
             if not (problem or keeps):
                 self._report_torn()
+            for line in undeleted:
+                say_error(f"warning: {line}")
             say_error(stored.result())
         if speaks and keeps and not problem:
             say_error(summary.restart_line(mount.run, team.upload_command()))

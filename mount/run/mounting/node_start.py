@@ -237,7 +237,7 @@ class NodeStart:
             with _or_cold("the upload of the last start's files"):
                 mount.mount_lone("--listen", "", "--replicas", "1")
                 timeout_s = mount.patience.umount_drain_s
-                if left := drain.upload_rest(mount.run, timeout_s, NoOtherNodes()):
+                if left := drain.upload_rest(mount.run, timeout_s, NoOtherNodes())[0]:
                     raise CkptfsError(f"{count_text(len(left), 'change', 'is')} left")
         except NotWarm as error:
             return str(error)

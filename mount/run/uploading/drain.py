@@ -38,11 +38,15 @@ REPLICAS_S = 60.0  # other nodes may have no room for them
 
 
 class UploadResult(NamedTuple):
-    """*problem*: why the store lacks files, or "". *left*: these files, if they are known. *period*: of a success."""
+    """*problem*: why the store lacks files, or "". *left*: these files, if they are known. *period*: of a success.
+
+    *undeleted*: as in DrainAnswer.
+    """
 
     problem: str = ""
     left: Sequence[UnsavedReport] = ()
     period: Period | None = None
+    undeleted: Sequence[str] = ()
 
 
 def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult:
@@ -52,11 +56,12 @@ def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult
         if team.speaks:  # for its last lines; this is slow, and the upload goes on meanwhile
             importlib.import_module("mount.cli.checkpoints.run_status")
         team.begin_upload()
-        if left := upload_rest(run, timeout_s, team):
+        left, undeleted = upload_rest(run, timeout_s, team)
+        if left:
             return UploadResult(f"{count_text(len(left), 'change', 'is')} not uploaded", left)
     except CkptfsError as error:
         return UploadResult(f"cannot upload the remaining files: {error}")
-    return UploadResult(period=(began_ns, max(began_ns, time.time_ns())))
+    return UploadResult(period=(began_ns, max(began_ns, time.time_ns())), undeleted=undeleted)
 
 
 def drain_once(run: RunDir) -> None:
@@ -97,14 +102,21 @@ def await_replicas(wait: UploadWait, is_wanted: Callable[[], bool]) -> int:
         time.sleep(POLL_S)
 
 
-def upload_rest(run: RunDir, timeout_s: float, team: OtherNodes) -> list[UnsavedReport]:
-    """Uploads until the store has the files of all nodes. Returns those that it lacks. Raises CkptfsError."""
+def upload_rest(
+    run: RunDir, timeout_s: float, team: OtherNodes
+) -> tuple[list[UnsavedReport], list[str]]:
+    """Uploads until the store has the files of all nodes. Raises CkptfsError.
+
+    Returns the files that it lacks, and lines about the deleted ones that it keeps.
+    """
     is_quiet = not team.speaks
     with stray_writers.ended_after(run, WRITERS_S), ProgressBar(TITLE, quiet=is_quiet) as bar:
         return _upload(run, UploadWait(run, timeout_s, team, bar), team)
 
 
-def _upload(run: RunDir, wait: UploadWait, team: OtherNodes) -> list[UnsavedReport]:
+def _upload(
+    run: RunDir, wait: UploadWait, team: OtherNodes
+) -> tuple[list[UnsavedReport], list[str]]:
     left: list[UnsavedReport] = []
     while True:
         problem = None
@@ -116,7 +128,7 @@ def _upload(run: RunDir, wait: UploadWait, team: OtherNodes) -> list[UnsavedRepo
                 answer = wait.ask(DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
                 left = list(unsaved(run, wait))
                 if not (left or (answer.timed_out and wait.is_delayed())):
-                    return []
+                    return [], answer.undeleted
         except CkptfsError as error:
             if not run.is_live():
                 raise CkptfsError(f"the mount has ended early; see {run.log}") from error
@@ -128,7 +140,7 @@ def _upload(run: RunDir, wait: UploadWait, team: OtherNodes) -> list[UnsavedRepo
         if wait.is_over() or (is_only_open and wait.standstill.working_s > WRITERS_S + MONITORS_S):
             if problem is not None:
                 raise problem
-            return left
+            return left, []
         time.sleep(POLL_S)
 
 

@@ -34,7 +34,14 @@ from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import directory_of, paths_above
 from fs.storage import manifests
-from fs.storage.base import ObjectMissing, StoreError, StoreRefused, as_directory, lacks_space
+from fs.storage.base import (
+    SPARE,
+    ObjectMissing,
+    StoreError,
+    StoreRefused,
+    as_directory,
+    lacks_space,
+)
 from fs.storage.local_ids import local_uid
 from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
 from fs.storage.object_metadata import ALL_READERS, parse_metadata, readers_of
@@ -150,6 +157,14 @@ class SafeStore(StoreTargets):
                 self._differences.recheck(before.ino, node)
         for before in found:
             await self._transfer.announce(before, self._objects.get(before.key))
+
+    def spared_keys(self, series: KeptSeries) -> dict[str, InodeNumber]:
+        return {
+            row.key: ino
+            for ino in series.spared
+            for row in self._objects.of(self._node_ids.node(ino))
+            if not (row.key.startswith(SPARE) or row.key.endswith("/"))
+        }
 
     def forget(self, name: str) -> None:
         self._schedule.forget(name)

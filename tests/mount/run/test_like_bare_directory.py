@@ -7,15 +7,13 @@ import pytest
 
 from tests.mount.run import random_work
 from tests.mount.run.test_cluster import with_etcd
+from tests.mount.run.test_directory_is_truth import start_all
 
 WORK = f"{sys.executable} -S {random_work.__file__}"
 
 
 def case(seed):
     marks = [] if seed == 5 else [pytest.mark.long]
-    if seed == 4:  # see test_a_clean_end_frees_what_a_job_has_deleted_beside_its_edit
-        reason = "depending on the time of an upload, a deleted file stays in the store"
-        marks.append(pytest.mark.xfail(reason=reason, strict=False, raises=AssertionError))
     return pytest.param(seed, "ab" if seed % 4 == 3 else "a", marks=marks)
 
 
@@ -44,3 +42,20 @@ def test_jobs_see_and_leave_what_they_would_without_ckptfs(site, seed, nodes):
             task.succeeds()
         assert (site.base / f"seen-{job}").read_text().splitlines() == wanted.splitlines()
         assert work(site.store, 0, 0).splitlines() == work(bare, 0, 0).splitlines()
+
+
+@with_etcd
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=pytest.mark.long)])
+@pytest.mark.parametrize("status", [pytest.param(0, marks=pytest.mark.long), 1])
+def test_a_deleted_file_leaves_the_store_or_the_job_names_it(site, nodes, status):
+    def job(script):
+        tasks = start_all(site, dict.fromkeys(nodes, "true") | {nodes[-1]: script})
+        return "".join(task.succeeds() for task in tasks)
+
+    job("for name in a b c; do yes $name | head -c 2000000 > $name.pt; done")
+    # the pause: an editor that ends at once may end unseen on an old kernel
+    editor = f"sh -c 'echo x >> a.pt; sleep 1; exit {status}' || true"
+    output = job(f"{editor}; rm c.pt")
+    assert (site.store / "c.pt").exists() == bool(status)
+    assert output.count("c.pt: deleted, but stays in the store") == status
+    assert ("(sh) exited with status 1" in output) == bool(status)

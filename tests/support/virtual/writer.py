@@ -43,7 +43,7 @@ class Process:
         )
         self._calls = calls = _Calls(node, self._number)
         self.makedirs, self.read, self.symlink = calls.makedirs, calls.read, calls.symlink
-        self.rename, self.remove = calls.rename, calls.remove
+        self.rename, self.remove, self.truncate = calls.rename, calls.remove, calls.truncate
         self._open: list[int] = []
 
     def note_load(self, *paths: str) -> None:

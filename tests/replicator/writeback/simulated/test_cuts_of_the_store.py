@@ -136,7 +136,6 @@ async def append_to(path, process):
     await process.close(fh)
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="an append has no recorded author")
 def test_a_clean_end_frees_what_a_job_has_deleted_beside_its_edit():
     async def story(cluster):
         node, files = await after_a_finished_job(cluster, "a.pt b.pt")
