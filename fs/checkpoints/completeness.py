@@ -43,7 +43,7 @@ def unfinished(names: Collection[str], directory: str = "") -> str:
             return rule.objection
         if framework.unfinished and (marker := _find(framework.unfinished, names)):
             return f"there is a file {marker}, which {framework.name} removes when the save is complete"
-    return _missing_rank_metadata(names) or _missing_shards(names)
+    return _missing_rank_metadata(names) or missing_shards(names)
 
 
 def rank_metadata_of(name: str) -> str:
@@ -67,11 +67,13 @@ def _missing_rank_metadata(names: Collection[str]) -> str:
     return f"there is no {min(missing)}, which that rank of DCP writes last" if missing else ""
 
 
-def _missing_shards(names: Collection[str]) -> str:
+def missing_shards(names: Collection[str]) -> str:
+    """Returns which set of names like model-00001-of-00004.bin has a gap, or ""."""
     shards: dict[tuple[str, int, str], set[int]] = {}
     for pattern in _SHARDS:
         for match in filter(None, map(pattern.fullmatch, names)):
-            if _NO_SHARD.fullmatch(match[0]):
+            name = posixpath.basename(match[0])
+            if _NO_SHARD.fullmatch(name) or name.startswith("."):  # the temporary file of rsync
                 continue
             series = match["before"], int(match["of"]), match["after"]
             shards.setdefault(series, set()).add(int(match["number"]))

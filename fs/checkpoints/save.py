@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, role_of
+from fs.checkpoints.formats import is_dcp_metadata
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave, replace
 
@@ -108,6 +109,7 @@ class Save:
     problem: str = ""
     doubt: str = UNSEEN  # see replicator.saves.proofs
     flaw: str = ""
+    mixture: str = ""  # see replicator.saves.evidence.partial_copies
     is_flaw_foreign: bool = False  # only files unlike those of earlier saves are torn
     is_doubted: bool = False  # the judge objects
     is_spotless: bool = False  # the judge has seen all its files, and does not object
@@ -172,6 +174,11 @@ class Save:
 
     def data(self) -> list[SavedFile]:
         return [file for file in self.written.values() if file.is_data]
+
+    def dcp_indexes(self) -> dict[str, SavedFile]:
+        """Returns each .metadata. Beside fixed names, such a small file is not among *written*."""
+        files = {} if self.label else self.listing.files
+        return {key: one for key, one in files.items() if is_dcp_metadata(key.rpartition("/")[2])}
 
     def results(self) -> set[str]:
         """Returns the files that no later save needs: those of an evaluator, and small ones well after the weights."""

@@ -41,6 +41,7 @@ class Circumstances(NamedTuple):
     *finished*: a save of which the record of writers shows that no file will follow.
     *declared*: the verdicts on the saves that a file ends.
     *pruned*: the saves from which a user has removed files.
+    *mixed*: why a save still has bytes of its predecessor.
     """
 
     now_ns: int
@@ -51,6 +52,7 @@ class Circumstances(NamedTuple):
     finished: Save | None = None
     declared: Mapping[Save, SaveVerdict] = MappingProxyType({})
     pruned: Container[Save] = ()
+    mixed: Mapping[Save, str] = MappingProxyType({})
 
 
 class SaveHistory:
@@ -293,7 +295,8 @@ class SaveHistory:
             save.verdict = facts.declared.get(save, save.verdict)
             if not save.is_complete:
                 obstacle = self._obstacle(save, facts, is_current=is_current)
-                save.problem = obstacle or save.flaw
+                save.mixture = facts.mixed.get(save, "") if is_current else save.mixture
+                save.problem = obstacle or save.flaw or save.mixture
                 save.is_complete = not save.problem and self._has_evidence(
                     save, previous, predecessor, facts
                 )

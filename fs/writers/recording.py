@@ -378,8 +378,9 @@ class RecordingVfs:
         if flags & os.O_TRUNC and not is_continued:
             self._begin(op, key, old, old, replaced)
         elif not flags & os.O_APPEND and kind_of(key, old.size) is WEIGHTS:
-            is_numbered = recognise(key) or guess(key)
-            if is_numbered and (edit := self._entry(op, Kind.FILE, key, old, old)):
+            # only a program that copies in place opens such a shard for writing
+            is_of_save = recognise(key) or guess(key) or key.endswith((".distcp", ".safetensors"))
+            if is_of_save and (edit := self._entry(op, Kind.FILE, key, old, old)):
                 self._entries.begin_edit(ino, edit)
         return fh
 

@@ -129,7 +129,7 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     handled: int = 0
     reads: tuple[FileRead, ...] = ()  # one for each role
     is_status_unknown: bool = False
-    edits: tuple[Write, ...] = ()  # numbered weights that it has open to change them in place
+    edits: tuple[Write, ...] = ()  # weights of a save that it has open to change them in place
     # the last files that it has opened to change them, or renamed without an entry; with their mtimes before (0: empty)
     changed: tuple[tuple[InodeNumber, int], ...] = ()
 

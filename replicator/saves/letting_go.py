@@ -17,6 +17,7 @@ from fs.writers.writes import Writer
 from replicator.saves.batches import is_true_of_all
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.editors import find_editors
+from replicator.saves.evidence.partial_copies import missing_part
 from replicator.saves.site import Names, StoreSide
 
 SAMPLED_FILES, MAX_LINES = 64, 20
@@ -80,6 +81,9 @@ def _doubt_about_end(series: KeptSeries, book: SeriesBook) -> str:
     for save in series.history.saves[-1:]:
         writers, editors = known.authors(save.written.values()), find_editors(book, series, save)
         is_doubted = not save.is_complete and series.history.predecessor_of(save)
+        if is_doubted and (part := missing_part(series, save)):
+            # A script has copied one shard after the other, and was killed between two.
+            return f"the last save is partial: {part}"
         if is_doubted and not writers and (editors.unexplained or not editors.processes):
             # It may be half a save of an earlier mount.
             key = editors.unexplained or min(save.written, default="it")

@@ -41,6 +41,7 @@ from replicator.saves.evidence.declared_saves import DeclaredSaves
 from replicator.saves.evidence.habits import Habits
 from replicator.saves.evidence.late_parts import late_part, may_have_more_ranks
 from replicator.saves.evidence.listing import SeriesReader
+from replicator.saves.evidence.partial_copies import mixed_saves
 from replicator.saves.evidence.parts import learn_parts, older_part
 from replicator.saves.evidence.removals import pruned_saves, released_locks, was_removed
 from replicator.saves.evidence.undoing import LastSaves
@@ -134,6 +135,7 @@ class Reviewer:
             finished,
             declared,
             pruned_saves(series, self._book, now_ns),
+            mixed_saves(series, self._book),
         )
         if len(series.inos) > THREAD_FILES:
             await run_in_thread(history.judge, facts)

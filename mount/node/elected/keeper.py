@@ -166,7 +166,7 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
         if kept is None or not kept.files or any(map(is_wanted, _late_files(saves, kept))):
             return KeptSave()
         is_partial = bool(unwritten) and kept.saved_ns == last.saved_ns
-        return KeptSave(kept.largest().key, kept.saved_ns, is_partial)
+        return KeptSave(_shown_key(node, kept.largest().key), kept.saved_ns, is_partial)
 
     record, last = series.record, saves[-1]
     unwritten = (await _unwritten(node, series, last))[:MAX_LISTED]
@@ -183,6 +183,14 @@ async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> Kept
     whole, uploading = record.ram.target or record.ram.safe, record.store.target
     times_ns = whole.saved_ns if whole else 0, uploading.saved_ns if uploading else 0
     return KeptSaves(newest.key, replicated, stored, lengths_s, unwritten, *times_ns)
+
+
+def _shown_key(node: Node, key: str) -> str:
+    """Returns step_3 for a file in it, if that directory is deleted. Other users get no names below such a one."""
+    keeper = _keeper(node)
+    group = None if caller.get().is_manager else keeper.book.group_of(key)
+    is_deleted = group is not None and keeper.names.find(group.entry + "/") is None
+    return group.entry if group and is_deleted else key
 
 
 async def _is_still_stored(node: Node, save: WholeSave | None) -> bool:

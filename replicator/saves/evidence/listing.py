@@ -197,7 +197,7 @@ class SeriesReader:
             file
             for save in history.current.values()
             if not save.is_complete
-            for key, file in save.written.items()
+            for key, file in (save.dcp_indexes() | save.written).items()
             if file.id not in series.verdicts and key in save.listing.files
         ]
 

@@ -131,6 +131,8 @@ class Refusals:
         if save is None or history.current.get(save.label) is not save:
             # A user has deleted the last save.
             return
+        if save.mixture and not save.is_complete:
+            yield from ((file.key, save.mixture) for file in save.data())
         before = history.predecessor_of(save)
         least_sizes = {
             history.name_of(old.key): old.size
