@@ -82,7 +82,7 @@ class StoredObject(NamedTuple):
         return self.mtime_ns in (self.at_ns, self.at_ns - self.at_ns % 10**9)  # HEAD has seconds
 
     def is_relinked(self, listed: ListedObject) -> bool:
-        """Returns whether another program has written this symlink again. Those of geesefs are empty, and keep their ETag."""
+        """Returns whether another program has written this symlink again. Those of geesefs keep their ETag."""
         is_later = listed.modified_ns // 10**9 > self.at_ns // 10**9  # HEAD has seconds
         return stat.S_ISLNK(self.mode) and not listed.size and self.is_foreign and is_later
 

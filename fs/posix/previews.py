@@ -34,7 +34,7 @@ POLL_S = 0.2
 NUMBER_BYTES = 16  # a longer file that is no text may be the header of a large one
 
 
-class Publisher(Protocol):
+class PreviewPublisher(Protocol):
     """The operation of the vfs that publishes a preview."""
 
     async def publish_preview(self, ino: int) -> None: ...
@@ -43,7 +43,7 @@ class Publisher(Protocol):
 class Previews:
     """Watches the new files in *open_files*, until they are closed, synced or large."""
 
-    def __init__(self, index: Index, open_files: OpenFiles, publisher: Publisher) -> None:
+    def __init__(self, index: Index, open_files: OpenFiles, publisher: PreviewPublisher) -> None:
         self._index = index
         self._open_files = open_files
         self._publisher = publisher

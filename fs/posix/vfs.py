@@ -849,15 +849,21 @@ class Vfs:
         await self._check_written(ino)
         await self.wait_finished(ino)
         now = self.index.attr(ino)
-        if not (before and now and now.version == before.version and self.open_files.has_writers(ino)):
+        if not (
+            before and now and now.version == before.version and self.open_files.has_writers(ino)
+        ):
             return  # a close or an fsync was faster
         await self._finish_version(ino, mapped=False, as_preview=True)
-        if (now := self.index.attr(ino)) and is_preview(self.index, now) and self.shared is not None:
+        if (
+            (now := self.index.attr(ino))
+            and is_preview(self.index, now)
+            and self.shared is not None
+        ):
             self.shared.save_version(now)  # its writer may go on while other nodes read it
             self.open_files.note_change(ino)  # it is as unsaved as before
 
     async def _end_preview(self, attr: Attr) -> None:
-        """Gives a file a real version before its rename: the store must get it in place of the file that it replaces."""
+        """Gives a file a real version before its rename, so that the store gets it in place of the old one."""
         if self.open_files.has_writers(attr.ino):
             await self.wait_finished(attr.ino)
             if (now := self.index.attr(attr.ino)) and is_preview(self.index, now):

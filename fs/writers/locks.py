@@ -29,6 +29,7 @@ class _Hold:
     weights: Write | None
     removed_ns: int = 0
     present_ns: int = 0  # without the save that it has enclosed
+    has_outlasted: bool = False  # weights of another save have followed its own
 
     @property
     def has_enclosed(self) -> bool:
@@ -91,6 +92,7 @@ def _lock_roles(writes: list[Write], roles: set[str]) -> set[str]:
     absent: dict[str, _Hold] = {}  # by role
     lead_ns, longest_ns = Counter[str](), Counter[str]()
     last: Write | None = None  # the newest weights
+    newest: dict[str, Write] = {}  # weights, by role
     existing: set[str] = set()  # the keys of weights
 
     def end_absence(role: str, at_ns: int) -> None:
@@ -102,11 +104,11 @@ def _lock_roles(writes: list[Write], roles: set[str]) -> set[str]:
         key, role, at_ns = write.key, write.role, write.began_ns
         if write.is_data:
             for new in fresh:
-                if last is None or at_ns - new.created_ns < new.created_ns - last.ended_ns:
+                if last is None or _belongs_to_next(new, last, write):
                     new.weights = write
             for other in list(absent):
                 end_absence(other, at_ns)
-            last, fresh = write, []
+            last, fresh, newest[role] = write, [], write
             existing.add(key)
         elif write.kind is Kind.DELETE and key in existing:
             existing.remove(key)
@@ -120,11 +122,28 @@ def _lock_roles(writes: list[Write], roles: set[str]) -> set[str]:
         elif role in roles and (hold := live[role].pop(key, None)) is not None:
             since_ns = last.ended_ns if last and hold.has_enclosed else hold.created_ns
             hold.removed_ns, hold.present_ns = at_ns, max(0, at_ns - since_ns)
+            is_repeated = hold.weights is not None and newest[hold.weights.role] != hold.weights
+            is_elsewhere = bool(last and recognise(key) and not _is_beside(key, last))
+            hold.has_outlasted = is_repeated or is_elsewhere
             absent[role] = hold
             if live[role] or _has_lost_weights(hold, existing):
                 end_absence(role, at_ns)
     locks = {role for role in lead_ns if lead_ns[role] > 0 and longest_ns[role] >= SECOND_NS}
     return locks | {role for role in absent.keys() - lead_ns.keys() if _is_released(absent[role])}
+
+
+def _belongs_to_next(hold: _Hold, last: Write, following: Write) -> bool:
+    """Returns whether a file goes with the weights after its creation. step_3/done does not go with best.pt."""
+    if _is_beside(hold.key, last) and not _is_beside(hold.key, following):
+        return False
+    return following.began_ns - hold.created_ns < hold.created_ns - last.ended_ns
+
+
+def _is_beside(key: str, weights: Write) -> bool:
+    """Returns whether weights are in the checkpoint of a key, or else below its directory."""
+    if (own := recognise(key)) is not None:
+        return (other := recognise(weights.key)) is not None and other.name == own.name
+    return weights.key.startswith(key.rstrip("/").rpartition("/")[0] + "/")
 
 
 def _has_lost_weights(hold: _Hold, existing: set[str]) -> bool:
@@ -134,4 +153,6 @@ def _has_lost_weights(hold: _Hold, existing: set[str]) -> bool:
 def _is_released(hold: _Hold) -> bool:
     """Judges the only removal of a role, if nothing has followed it. The next save may begin by removing state.json."""
     may_be_state = Suffix.TEXT.fits(hold.key) or recognise(hold.key) is not None
+    if may_be_state and hold.has_outlasted:
+        return False  # the rotation of its save has begun
     return hold.present_ns < SECOND_NS or (hold.has_enclosed and not may_be_state)

@@ -3,7 +3,7 @@
 Invariants:
 - A file counts only if the evictor may take it now, and no rule wants to keep it.
 - A search begins only when a program asks. After a long one, its result is used for a while, so that searches take at
-  most SCAN_SHARE of the time. Space that was freed since then is deducted, because it may have been that of these files.
+  most SCAN_SHARE of the time. Space that was freed since then is deducted: it may have been that of these files.
 - statfs waits at most WAIT_S, also if etcd is silent. The search goes on for the next call.
 """
 
@@ -85,8 +85,7 @@ class FreeSpace:
         )
         self._used_bytes, self._evicted_bytes = before
         if (took_s := trio.current_time() - began_s) > CHEAP_S:
-            self._search_again_s = (
-                trio.current_time() + 2 * took_s / SCAN_SHARE
-            )  # it may be repeated
+            # a search may count twice
+            self._search_again_s = trio.current_time() + 2 * took_s / SCAN_SHARE
         not_durable.sort(key=lambda file: -file.memory_bytes)
         return [file.ino for file in not_durable[:LOOKUP_FILES]]

@@ -4,7 +4,7 @@ Invariants:
 - Small objects that look like symlinks are examined, whatever their age. That search ends at a batch without a symlink.
 - Other small objects are examined only if they are from before `marked_since_ns`, the smallest first. The owner record
   carries that time in its metadata. That search ends at a batch without a symlink or an object of that release.
-- So a page of other objects costs at most two batches of requests. The lookup of a name finds any symlink that is missed.
+- So a page of other objects costs at most two batches of requests. The lookup of a name finds a missed symlink.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class UnmarkedSymlinks:
     def _search(
         self, candidates: list[ListedObject], goes_on: Callable[[dict[str, str]], bool]
     ) -> set[ListedObject]:
-        """Returns the symlinks among the first *candidates*. The next batch follows if *goes_on* accepts any metadata."""
+        """Returns the symlinks among the first *candidates*. A batch follows if *goes_on* accepts any metadata."""
         symlinks: set[ListedObject] = set()
         with ThreadPoolExecutor(BATCH_OBJECTS, "ckptfs-symlinks") as pool:
             for start in range(0, len(candidates), BATCH_OBJECTS):
@@ -85,7 +85,7 @@ class UnmarkedSymlinks:
 
 
 def _likely_symlinks(objects: list[ListedObject], prefixes: list[str]) -> list[ListedObject]:
-    """Returns the small objects that are named like a pointer or contain the name of a neighbour, the likeliest first."""
+    """Returns the small objects that are named like a pointer or contain a neighbour's name, the likeliest first."""
     keys = (*prefixes, *(listed.key for listed in objects))
     # The ETag of a small object is the MD5 of its bytes, unless it is encrypted with KMS.
     neighbours = {

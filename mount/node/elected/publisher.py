@@ -16,7 +16,6 @@ from mount.node.commands.owners import own_files, require_own
 from mount.node.commands.paths import PAGE_ENTRIES, key_of, walk
 from mount.node.elected.imports import find_copies, report_copies
 from mount.node.node import Node
-from mount.node.warnings import unshown_warnings
 from mount.node.reports.status import upload_status
 from mount.node.reports.unsaved import (
     CONFIRM_S,
@@ -27,6 +26,7 @@ from mount.node.reports.unsaved import (
     store_progress,
     summarize_unsaved,
 )
+from mount.node.warnings import unshown_warnings
 from mount.protocol.answers import (
     ConfirmAnswer,
     DamageReport,

@@ -65,7 +65,7 @@ class Subscriber(NamedTuple):
     cache_s: Annotated[float, msgspec.Meta(ge=0, le=LEASE_S)]
 
 
-class Notice(NamedTuple):
+class RemovalNotice(NamedTuple):
     """The value of a notice in etcd: the key of the subscription, and the names that have lost their inodes."""
 
     subscription: bytes
@@ -236,7 +236,7 @@ class Subscriptions:
             for key, value, _ in kvs[start : start + KEYS_PER_READ // 2]:
                 deleted.add(key)
                 with contextlib.suppress(BadRecord):
-                    notice = decode(Notice, key, value or b"")
+                    notice = decode(RemovalNotice, key, value or b"")
                     if self._end_if_unused(notice.subscription):
                         deleted.add(notice.subscription)
                     # in any case: a newer subscription may have taken its place
@@ -310,7 +310,7 @@ class Subscriptions:
                 if len(notices) % KEYS_PER_READ == 0:
                     txns.append(Txn())
                 notices[key := self._new_key(notice_key(arena))] = arena
-                txns[-1].put(key, encode(Notice(subscription, places)), self._lease.id)
+                txns[-1].put(key, encode(RemovalNotice(subscription, places)), self._lease.id)
         for txn in txns:
             await self._etcd.txn(txn)
         began_s, waiting = trio.current_time(), list(notices)

@@ -103,10 +103,13 @@ class RecordedJob:
         last = ends.get(habits.end, "")
         return Precedent(sizes | ({last: 10} if last else {}), last=last)
 
+    def writes_of(self, rank):
+        return tuple(one for one in self._writes.values() if one.writer == (0, rank))
+
     def decision(self, killed_s):
         writers = {}
         for rank in range(self._script.processes):
-            own = tuple(one for one in self._writes.values() if one.writer == (0, rank))
+            own = self.writes_of(rank)
             born_s, ended_s = self._script.born_s.get(rank, 0), self._killed_s.get(rank, killed_s)
             life = to_ns(born_s), None, to_ns(ended_s), signal.SIGKILL
             reads = tuple(self._reads[rank].values())

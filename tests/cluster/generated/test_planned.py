@@ -4,6 +4,8 @@ from collections import Counter
 
 import pytest
 
+from fs.writers import bursts
+from fs.writers.locks import without_locks
 from tests.cluster.generated.kills import (
     KINDS,
     MISNAMED,
@@ -58,12 +60,14 @@ HARMED = {
     "a commit above other jobs": ("sweep", 1051, 90),
     "a commit of fixed names above other jobs": ("sweep", 1063, 41),
 }
+LOCK_LIKE_STATE = "locked", 31, 17
 # The faults of the jobs without a declaration among 100 of each kind. These counts may only fall.
 MOST_FAULTS = {kind: {NO_RESUME: 2, MISNAMED: 1} for kind in KINDS} | {
     "two-kinds": {NO_RESUME: 7, MISNAMED: 3, NEVER_EXISTED: 1},
     "best": {NO_RESUME: 3},
     "rewritten": {NO_RESUME: 7, MISNAMED: 2},
     "final": {},
+    "locked": {NO_RESUME: 6, MISNAMED: 1},  # as the same jobs without their locks
     "resized": {
         SAVE_LOST: 3,
         NEVER_EXISTED: 2,
@@ -80,9 +84,33 @@ def test_no_recovery_is_worse_than_none(kind):
     found = [kill for kill in kills(kind, range(by_tier(6, 100))) if kill[-1]]
     if kind == "copied":  # the report may name the copy in last/
         found = [kill for kill in found if kill[-1] != [MISNAMED]]
+    found = [kill for kill in found if (kind, *kill[:2]) != LOCK_LIKE_STATE]
     assert not [kill for kill in found if KilledJob(kind, kill[0]).script.habits.is_declared]
     counts = Counter(fault for *_, faults in found for fault in faults)
     assert counts <= Counter(MOST_FAULTS[kind]), found
+
+
+@pytest.mark.xfail(
+    reason="after one save, nothing tells it from a state file that the next save removes first",
+    strict=True,
+    raises=AssertionError,
+)
+def test_a_lock_named_like_state_does_not_return_after_the_first_save():
+    kind, seed, done = LOCK_LIKE_STATE
+    assert not KilledJob(kind, seed).faults(done)
+
+
+@pytest.mark.parametrize("kind", ["even", "uneven", "two-kinds", "sweep", "best", "rewritten"])
+def test_no_file_of_a_save_is_taken_for_a_lock(kind, monkeypatch):
+    def keeping_all(writes):
+        assert without_locks(writes) == writes, (seed, done)
+        return writes
+
+    monkeypatch.setattr(bursts, "without_locks", keeping_all)
+    for seed in range(by_tier(3, 200)):
+        job = KilledJob(kind, seed)
+        for done in range(1, job.script.ends[-1], by_tier(3, 1)):
+            bursts.under_final_names(job.recorded(done).writes_of(0))
 
 
 @pytest.mark.parametrize("name", RARE_KILLS)
