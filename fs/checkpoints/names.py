@@ -87,6 +87,7 @@ _TEMPORARY = re.compile(
     r"|[._]?temp(?:[-_.]\D.*)?|.*[-_.]temp(?:_[0-9a-f]{8,})?(?:\.[a-z]+)*|.*~|\..*\.sw.",
     re.IGNORECASE,
 )
+_OF_RSYNC = re.compile(r"\.(.+)\.(?!backup|sha\d{3}|md5sum)[0-9A-Za-z]{6}")  # .model.pt.Ab3dE1
 
 
 class _Match(Protocol):
@@ -233,7 +234,7 @@ def newest_first(times: Mapping[Group, int]) -> list[Group]:
 def is_temporary(name: str) -> bool:
     """Returns whether a file name is temporary, such as `model.pt.tmp`."""
     if _TEMPORARY.fullmatch(name) is None:
-        return False
+        return (copy := _OF_RSYNC.fullmatch(name)) is not None and has_weights_suffix(copy[1])
     # high_temp and ft_partial are runs, but model_temp and step_5_partial will be renamed
     may_be_run = _RUN_NAME.fullmatch(name) and _PLAIN_ENGLISH.search(name)
     return not may_be_run or any(words.search(name) for words in (_STAGED, _NUMBERED))

@@ -31,6 +31,8 @@ RECENT_ENTRIES = 16
 SPARSE_ROLES = 1024
 TIMED_READS = 64
 TEXT_BYTES = 256
+# Only a program that copies in place, such as rsync, changes such a file.
+_NEVER_EDITED = ".distcp", ".safetensors", ".pt", ".pth", ".ckpt"
 
 
 class OpenEntries:
@@ -267,13 +269,11 @@ class RecordingVfs:
 
     def _with_text(self, key: str | None, old: Attr | None) -> SavedFile | None:
         """Returns a version that is about to be replaced, if it is short enough for the record. It may be a pointer."""
-        if key is None or old is None or old.size > TEXT_BYTES or kind_of(key) is WEIGHTS:
+        if key is None or old is None or not 0 < old.size <= TEXT_BYTES or kind_of(key) is WEIGHTS:
             return None
         vfs, text = self._vfs, None
         if stat.S_ISLNK(old.mode):
             text = self._index.target(old.ino)
-        elif stat.S_ISREG(old.mode) and not old.size:
-            text = None if vfs.open_files.has_writers(old.ino) else b""
         elif stat.S_ISREG(old.mode) and old.cached and not vfs.open_files.has_writers(old.ino):
             with contextlib.suppress(OSError):
                 text = None if vfs.arena.is_on_disk(old.ino) else vfs.arena.read(old.ino, old.size)
@@ -323,7 +323,7 @@ class RecordingVfs:
     async def unlink(self, parent: int, name: bytes, op: Op) -> None:
         old = self._index.child(parent, name)
         write = self._entry(op, Kind.DELETE, self._paths.key(parent, name), old, None)
-        if write and old and (stat.S_ISLNK(old.mode) or self._journal.has_saved(write.writer[1])):
+        if write is not None and old is not None and stat.S_ISLNK(old.mode):
             write = replace(write, replaced=self._with_text(write.key, old))
         with self._recording(write):
             await self._vfs.unlink(parent, name, op)
@@ -378,8 +378,7 @@ class RecordingVfs:
         if flags & os.O_TRUNC and not is_continued:
             self._begin(op, key, old, old, replaced)
         elif not flags & os.O_APPEND and kind_of(key, old.size) is WEIGHTS:
-            # only a program that copies in place opens such a shard for writing
-            is_of_save = recognise(key) or guess(key) or key.endswith((".distcp", ".safetensors"))
+            is_of_save = recognise(key) or guess(key) or key.endswith(_NEVER_EDITED)
             if is_of_save and (edit := self._entry(op, Kind.FILE, key, old, old)):
                 self._entries.begin_edit(ino, edit)
         return fh

@@ -20,18 +20,22 @@ def mixed_saves(series: KeptSeries, book: SeriesBook) -> dict[Save, str]:
     save = series.history.current.get("") if series.record.is_fixed else None
     if save is None or save.is_complete:
         return {}
-    reason = _old_shard(series, save) or _half_overwritten(book, save)
+    reason = _old_shard(series, book, save) or _half_overwritten(book, save)
     return {save: reason} if reason else {}
 
 
-def _old_shard(series: KeptSeries, save: Save) -> str:
-    """DCP writes each shard that its .metadata names anew."""
+def _old_shard(series: KeptSeries, book: SeriesBook, save: Save) -> str:
+    """DCP writes each shard that its .metadata names anew. But `rsync --checksum` skips an equal one each time."""
     before, files = series.history.predecessor_of(save), save.listing.files
     if before is None or before.checkpoint is None:
         return ""
     old = {(file.key, file.id, file.mtime_ns) for file in before.checkpoint.files}
     unchanged = {key for key, file in files.items() if (key, file.id, file.mtime_ns) in old}
-    for key in sorted(files.keys() - unchanged):
+    changed, authors = files.keys() - unchanged, book.writers.authors(save.written.values())
+    for previous in series.history.saves[-2:-1]:
+        if previous.data() and authors and all(one.has_ended_well for one in authors):
+            unchanged &= previous.written.keys()
+    for key in sorted(changed):
         directory, name = posixpath.split(key)
         verdict = series.verdicts.get(files[key].id) if is_dcp_metadata(name) else None
         for shard in verdict.names if verdict else ():
