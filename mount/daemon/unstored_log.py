@@ -24,6 +24,7 @@ from mount.node.node import Node
 from replicator.writeback.durability import DURABLE, REMOTE, SKIPPED
 
 MAX_AT_ONCE = 100
+FIRST_DELAY_S = 0.25  # nodes that stop together learn of each other at once
 
 
 class UnstoredLog:
@@ -40,8 +41,10 @@ class UnstoredLog:
         """Keeps the log current during a drain."""
 
         async def follow() -> None:
+            delay_s = RETRY_S if self._named else FIRST_DELAY_S
             while True:
-                await trio.sleep(RETRY_S)
+                await trio.sleep(delay_s)
+                delay_s = min(2 * delay_s, RETRY_S)
                 await self._update()
 
         await self._update()
