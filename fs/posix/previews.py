@@ -5,7 +5,7 @@ version that is marked as not closed (fs.metadata.usage).
 
 Invariants:
 - With a preview, a file is being written on all nodes, and the store does not get it as a new object. A close, an
-  fsync or a rename replaces the preview by a real version.
+  fsync or a rename replaces the preview by a real version. If its node is lost, it counts as closed.
 - A file that is closed or grows large within `POLL_S` causes no request. Nor do weights or their header.
 - Passthrough hides writes. So sizes and times tell what has happened, in every lane.
 """
@@ -20,6 +20,7 @@ import trio
 
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.kinds import POINTER, UNSURE, kind_of
+from fs.checkpoints.vocabulary import is_tracker
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import database_of
@@ -93,10 +94,12 @@ class Previews:
         return stamp if stamp is not None and stamp.size <= TEXT_BYTES else None
 
     def _may_be_shown(self, ino: int) -> bool:
-        """Returns False for weights, an index, a database and a log. Raises OSError."""
+        """Returns False for weights, an index, a tracker, a database and a log. Raises OSError."""
         for key in ObjectKeys(self._index).keys(ino):
             # last.ckpt.lock is named like a pointer
             if kind_of(key) not in (UNSURE, POINTER) or database_of(os.fsencode(key)):
+                return False
+            if is_tracker(key) and not key.endswith((".lock", ".pid")):
                 return False
         contents = self._open_files.arena.read(ino, TEXT_BYTES + 1)
         return len(contents) <= (NUMBER_BYTES if b"\0" in contents else TEXT_BYTES)

@@ -864,10 +864,11 @@ class Vfs:
 
     async def _end_preview(self, attr: Attr) -> None:
         """Gives a file a real version before its rename, so that the store gets it in place of the old one."""
-        if self.open_files.has_writers(attr.ino):
+        if attr.ino in self.open_files.previews:
             await self.wait_finished(attr.ino)
-            if (now := self.index.attr(attr.ino)) and is_preview(self.index, now):
-                await self._flush(attr.ino)
+        now = self.index.attr(attr.ino)
+        if now and self.open_files.has_writers(now.ino) and is_preview(self.index, now):
+            await self._flush(now.ino)
 
     async def finish_unseen_sync(self, ino: int) -> None:
         """Gives a version to bytes that a program may have synced without a request: by O_SYNC, or by msync(2)."""

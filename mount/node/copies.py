@@ -42,6 +42,7 @@ from mount.protocol.answers import ConfirmAnswer, FileReport
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import ConfirmRequest, FsyncRequest, PersistRequest, StatesRequest
+from replicator.cluster.names.versions import arena_of
 from replicator.writeback.durability import DURABLE, LOCAL, REMOTE, WRITING
 from replicator.writeback.others.checkpoint_check import CONFIRM_S
 
@@ -103,7 +104,8 @@ class Copies(CacheOwner):
             return WRITING
         if self._cluster is None:
             return LOCAL
-        if is_preview(self._core.index, attr):
+        arenas = self._cluster.names.membership.arenas
+        if is_preview(self._core.index, attr) and arena_of(attr.version) in arenas:
             return WRITING
         if self._is_unsent(attr.ino):
             return LOCAL

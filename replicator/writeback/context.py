@@ -76,6 +76,10 @@ class RemoteFiles(Protocol):
         """Returns whether a live node has this version, also if the file was deleted or overwritten."""
         ...
 
+    def has_lost_writer(self, attr: Attr) -> bool:
+        """Returns whether the node that has written a version is no member any more."""
+        ...
+
     def sender_of(self, attr: Attr, *, is_here: bool) -> str:
         """Returns the node that would upload this version now; "" for this one. *is_here*: it has a copy."""
         ...

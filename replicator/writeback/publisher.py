@@ -106,6 +106,7 @@ class Publisher:
         self.outputs = OpenOutputs(transfer, schedule, site, self.writer)
         self.closed = ClosedVersions(transfer)
         self.differences.on_difference = self.closed.note
+        self.differences.has_lost_writer = self._has_lost_writer
         self.scopes = Scopes(transfer, self.differences, self.cuts, site, self._has_snapshot)
         self.deletions = EarlyDeletions(transfer, schedule)
         self.remains = Remains(transfer)
@@ -152,6 +153,9 @@ class Publisher:
         if self.transfer.caller.troubles:
             self._reviews.clear()
         self.wake()
+
+    def _has_lost_writer(self, attr: Attr) -> bool:
+        return self.transfer.remote is not None and self.transfer.remote.has_lost_writer(attr)
 
     def _has_copy(self, attr: Attr) -> bool:
         remote = self.transfer.remote

@@ -79,6 +79,9 @@ class RemoteCopies:
     def has_version(self, attr: Attr) -> bool:
         return self._find(attr.ino, attr.version) is not None
 
+    def has_lost_writer(self, attr: Attr) -> bool:
+        return arena_of(attr.version) not in self._membership.arenas
+
     def sender_of(self, attr: Attr, *, is_here: bool) -> str:
         return next(self._senders(attr, is_here=is_here), "")
 

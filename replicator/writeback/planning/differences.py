@@ -238,6 +238,8 @@ class Differences:
         self.retention = Retention(index, objects, paths, book, self)
         self.removed_at_ns: dict[str, int] = {}  # when a checkpoint last lost a file
         self._dismissed: dict[int, int] = {}  # inode -> version
+        self._previews: set[int] = set()  # inodes that wait for their close
+        self.has_lost_writer: Callable[[Attr], bool] = lambda attr: False
         self.saved: list[str] = []  # one key of each checkpoint whose first file was saved
         self._bytes = PathCounts()  # by directory
         self.skipped_files = self.skipped_bytes = 0
@@ -444,7 +446,9 @@ class Differences:
         self._queue[attr.ino] = None
 
     def recall(self, has_copy: Callable[[Attr], bool]) -> None:
-        """Queues the dismissed files that are no longer lost."""
+        """Queues the dismissed files that are no longer lost, and the previews, whose writers may be."""
+        self._queue.update(dict.fromkeys(sorted(self._previews)))
+        self._previews.clear()
         for attr in filter(None, map(self._index.attr, list(self._dismissed))):
             if has_copy(attr):
                 del self._dismissed[attr.ino]
@@ -468,8 +472,10 @@ class Differences:
         """Records or removes the difference of a key. Returns whether there is one."""
         if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
-        if attr and (old is None or old.ino != attr.ino) and is_preview(self._index, attr):
-            attr = None  # half of a new `latest` must not take the place of a deleted one
+        is_new = attr is not None and (old is None or old.ino != attr.ino)
+        if attr and is_new and is_preview(self._index, attr) and not self.has_lost_writer(attr):
+            self._previews.add(attr.ino)
+            attr = None  # half of a new file must not take the place of a deleted one
         if attr is not None and self._is_dismissed(attr) and is_aside(key):
             attr = None
         is_same = attr is not None and old is not None and old.has_contents_of(attr)

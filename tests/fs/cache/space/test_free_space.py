@@ -11,6 +11,7 @@ import trio
 from fs.cache.space import free_space
 from fs.types import SpaceUse
 from tests.support.disk import Disk, MakeMount, durable_mount
+from tests.support.virtual.clock import LATENESS
 from tests.support.virtual.cluster import ARENA_BYTES, run
 from tests.support.virtual.network import ETCD, STORE
 from tests.support.waiting import DEADLINE, wait_until
@@ -87,7 +88,7 @@ def test_only_files_that_may_go_count_as_free(nodes) -> None:
         await cluster.sleep(2)
         began_s = trio.current_time()
         assert await freed_mib(members[-1]) == 1
-        assert trio.current_time() - began_s < 2 * free_space.WAIT_S  # of the virtual clock
+        assert trio.current_time() - began_s <= (1 + LATENESS) * free_space.WAIT_S
 
     run(story, has_store=True, rules=RULES, **({} if nodes > 1 else {"cluster": ""}))
 

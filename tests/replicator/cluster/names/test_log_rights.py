@@ -18,6 +18,7 @@ from fs.storage.base import ObjectMissing
 from replicator.cluster.names.log_rights import KEEP_S
 from replicator.cluster.names.name_reader import CACHE_S
 from tests.support.tiers import by_tier
+from tests.support.virtual.clock import LATENESS
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS
 
@@ -239,7 +240,8 @@ def test_appends_ask_etcd_only_now_and_then():
             await cluster.until(lambda: not rights_of(b))
         assert await c.read(LOG) == lines
         b.freeze()
-        with trio.fail_after(1 + CACHE_S):  # nothing is left to recall, but b may cache the name
+        # Nothing is left to recall, but b may cache the name.
+        with trio.fail_after(1 + (1 + LATENESS) * CACHE_S):
             await c.rename("run", "old")
 
     run(story)

@@ -131,3 +131,20 @@ def test_other_open_files_cause_no_request():
         assert await a.listdir("run") == []
 
     run(story)
+
+
+def test_a_shown_file_counts_as_closed_when_its_node_is_lost():
+    async def story(cluster):
+        nodes = await mounted(cluster)
+        elected = await cluster.elected()
+        writer = next(node for node in nodes if node is not elected)
+        await hold(cluster, writer, "run/train.pid", os.O_TRUNC)
+        await hold(cluster, writer, "run/latest", os.O_TRUNC, b"step_")
+        await cluster.sleep(5)
+        assert stored(cluster, "run/train.pid") is None
+        writer.power_off()
+        await cluster.sleep(300)
+        assert stored(cluster, "run/train.pid") == HOLDER
+        assert await elected.stat("run/latest") is None
+
+    run(story, has_store=True)
