@@ -21,7 +21,7 @@ from fs.checkpoints.completeness import covers, objection, role_of
 from fs.checkpoints.flaws import examine_save
 from fs.checkpoints.habit import learn_habit, opening_files, small_names
 from fs.checkpoints.judge import FileVerdict
-from fs.checkpoints.kinds import NOTE_BYTES
+from fs.checkpoints.kinds import NOTE_BYTES, Suffix
 from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave, replace
 from fs.checkpoints.save import DELETED, SAME_WRITE_NS, Save, SaveListing, SaveVerdict
@@ -458,13 +458,16 @@ class SaveHistory:
 
         A removal belongs to the nearer save: that of `done` to the next one, and that of a lock to the last one.
         """
-        length_ns = PATIENCE_NS
-        if removed.size <= NOTE_BYTES and save.shrunk_ns:
-            before = self.predecessor_of(save)
-            # No save has written train.pid.
-            is_older = before is not None and removed.mtime_ns < before.first_ns - SAME_WRITE_NS
+        length_ns, before = PATIENCE_NS, self.predecessor_of(save)
+        has_followed = all(one.mtime_ns <= removed.mtime_ns for one in save.data())
+        may_be_part = has_followed or Suffix.TEXT.fits(removed.key)
+        earlier = before.checkpoint.files if before and before.checkpoint else ()
+        # No save has written train.pid.
+        is_older = before is not None and removed.mtime_ns < before.first_ns - SAME_WRITE_NS
+        is_usual = may_be_part and not is_older and any(one.key == removed.key for one in earlier)
+        if removed.size <= NOTE_BYTES and save.shrunk_ns and not is_usual:
             outlived_ns = 0 if is_older else save.shrunk_ns - save.last_ns
-            length_ns = min(PATIENCE_NS, max(REMOVAL_NS, outlived_ns))
+            length_ns = min(PATIENCE_NS, max(REMOVAL_NS, outlived_ns * (2 if may_be_part else 1)))
         is_final = save.shrunk_ns <= max(facts.accepted_ns, facts.now_ns - length_ns)
         return not (is_final and self._has_paused(save, facts, length_ns))
 

@@ -179,6 +179,12 @@ def under_final_names(writes: Iterable[Write]) -> list[Write]:
     )
 
 
+def lock_roles(writes: Collection[Write]) -> set[str]:
+    """Returns the roles that a job sets and removes as locks (fs.writers.locks)."""
+    roles = {one.role for one in writes if one.kind is Kind.DELETE and not is_staged(one.key)}
+    return roles and roles - {write.role for write in under_final_names(writes)}
+
+
 def outlasts_saves(write: Write, writes: Sequence[Write], group_of: GroupOf) -> bool:
     """Returns whether a file has stayed open while its process began two saves, or one long after it: traj_0.xtc."""
     if write.kind is not Kind.FILE or group_of(write.key):

@@ -1,7 +1,8 @@
 """Finds the locks, pid files and flags among the changes of a job. They are no part of its saves. Pure.
 
 A save is what the job leaves while it trains. A *lock* is a tiny file, a link or a directory without weights that the
-job removes, and that is then absent for longer than it was present.
+job removes, and that is then absent for longer than it was present. If it could also be a marker or state, it must be
+absent for much longer.
 
 Invariants:
 - Only its use makes a file a lock. Its name can at most raise a doubt.
@@ -19,6 +20,8 @@ from fs.checkpoints.kinds import NOTE_BYTES, Suffix
 from fs.checkpoints.names import recognise
 from fs.writers.writes import SECOND_NS, Kind, Write
 
+MARKER_FACTOR, STATE_FACTOR = 4, 2
+
 
 @dataclass
 class _Hold:
@@ -34,6 +37,16 @@ class _Hold:
     @property
     def has_enclosed(self) -> bool:
         return self.weights is not None and self.created_ns < self.weights.began_ns
+
+    @property
+    def may_be_state(self) -> bool:
+        return Suffix.TEXT.fits(self.key) or recognise(self.key) is not None
+
+    @property
+    def least_absence_ns(self) -> int:
+        """A job may remove `done` or state.json, and then gather its next save for longer than it has trained."""
+        factor = 1 if self.has_enclosed else MARKER_FACTOR
+        return self.present_ns * factor * (STATE_FACTOR if Suffix.TEXT.fits(self.key) else 1)
 
 
 def without_locks(writes: list[Write]) -> list[Write]:
@@ -97,7 +110,7 @@ def _lock_roles(writes: list[Write], roles: set[str]) -> set[str]:
 
     def end_absence(role: str, at_ns: int) -> None:
         hold = absent.pop(role)
-        lead_ns[role] += at_ns - hold.removed_ns - hold.present_ns
+        lead_ns[role] += at_ns - hold.removed_ns - hold.least_absence_ns
         longest_ns[role] = max(longest_ns[role], at_ns - hold.removed_ns)
 
     for write in writes if roles else ():
@@ -152,7 +165,6 @@ def _has_lost_weights(hold: _Hold, existing: set[str]) -> bool:
 
 def _is_released(hold: _Hold) -> bool:
     """Judges the only removal of a role, if nothing has followed it. The next save may begin by removing state.json."""
-    may_be_state = Suffix.TEXT.fits(hold.key) or recognise(hold.key) is not None
-    if may_be_state and hold.has_outlasted:
+    if hold.may_be_state and hold.has_outlasted:
         return False  # the rotation of its save has begun
-    return hold.present_ns < SECOND_NS or (hold.has_enclosed and not may_be_state)
+    return hold.present_ns < SECOND_NS or (hold.has_enclosed and not hold.may_be_state)

@@ -8,8 +8,8 @@ from fs.checkpoints.names import is_staged
 from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import REMOVAL_NS
-from fs.writers.bursts import under_final_names
-from fs.writers.writes import Kind, Write, Writer, WriterId
+from fs.writers.bursts import lock_roles
+from fs.writers.writes import Kind, Writer, WriterId, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.site import Names
@@ -42,18 +42,22 @@ def pruned_saves(series: KeptSeries, book: SeriesBook, now_ns: int) -> list[Save
 
 
 def released_locks(files: Iterable[SavedFile], book: SeriesBook, now_ns: int) -> set[str]:
-    """Returns the keys of the files that a job has removed as it does with its locks (fs.writers.locks)."""
-    keys, staying = set(), dict[WriterId, set[Write]]()
-    small = (file for file in files if not file.is_data and not is_staged(file.key))
-    for deletion in filter(None, (book.writers.deletion_of(file.ino) for file in small)):
-        if (deleter := book.writers.get(deletion.writer)) is None:
+    """Returns the keys of the files that a job uses as locks. The next job may have removed that of a dead one."""
+    known, keys, roles_of = book.writers, set(), dict[tuple[WriterId, ...], set[str]]()
+    for file in files:
+        if file.is_data or is_staged(file.key):
             continue
-        has_saved = any(one.is_data and one.began_ns > deletion.began_ns for one in deleter.writes)
-        if has_saved or now_ns - deletion.began_ns >= REMOVAL_NS:
-            if deleter.id not in staying:
-                staying[deleter.id] = set(under_final_names(deleter.writes))
-            if deletion not in staying[deleter.id]:
-                keys.add(deletion.key)
+        deletion, creation = known.deletion_of(file.ino), known.last_write(file.ino)
+        writers = [known.get(one.writer) for one in (creation, deletion) if one]
+        writes = [write for one in writers if one for write in one.writes]
+        removed_ns = deletion.began_ns if deletion else 0
+        has_saved = any(one.is_data and one.began_ns > removed_ns for one in writes)
+        if now_ns - removed_ns < REMOVAL_NS and not has_saved:
+            continue
+        if (ids := tuple(one.id for one in writers if one)) not in roles_of:
+            roles_of[ids] = lock_roles(set(writes))
+        if role_in_job(file.key) in roles_of[ids]:
+            keys.add(file.key)
     return keys
 
 

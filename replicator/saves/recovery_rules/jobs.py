@@ -20,11 +20,18 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from fs.checkpoints.names import is_best, is_staged, jobs_in, without_ranks
+from fs.checkpoints.names import is_best, jobs_in, without_ranks
 from fs.checkpoints.records import replace
 from fs.checkpoints.vocabulary import is_result
 from fs.policy.rules import is_commit
-from fs.writers.bursts import MIN_PAUSE_NS, Burst, count_saves, saves_of, under_final_names
+from fs.writers.bursts import (
+    MIN_PAUSE_NS,
+    Burst,
+    count_saves,
+    lock_roles,
+    saves_of,
+    under_final_names,
+)
 from fs.writers.declared import Commit, declared_saves
 from fs.writers.writes import (
     NODE_LOST,
@@ -96,9 +103,7 @@ class WritingJob(NamedTuple):
     @property
     def locks(self) -> list[Write]:
         """Each time that one of its dead processes has set a lock or a flag (fs.writers.locks)."""
-        writes = {write for one in self.writers for write in one.writes}
-        roles = {one.role for one in writes if one.kind is Kind.DELETE and not is_staged(one.key)}
-        roles -= {write.role for write in under_final_names(writes)}
+        roles = lock_roles({write for one in self.writers for write in one.writes})
         dead = (write for one in self.writers if one.has_died for write in one.writes)
         return [
             one

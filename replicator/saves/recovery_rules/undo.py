@@ -531,7 +531,7 @@ class _Undo:
             if now.mtime_ns == self._restored[key].mtime_ns and not scene.is_lost(now):
                 del self._restored[key]  # it is back already
         files = tuple(after.values() or self._aside.values())
-        locks = self._held_locks()
+        locks = self._held_locks(max((file.mtime_ns for file in weights), default=0))
         self._aside |= locks
         aside = self._with_directories()
         if not self._restored and all(entry.key in locks for entry in aside):
@@ -552,9 +552,15 @@ class _Undo:
             path_ns=saved.mtime_ns if saved else 0,
         )
 
-    def _held_locks(self) -> dict[str, SavedFile]:
-        """Returns the locks of the dead job. A flag such as `saving` would discredit the save that returns."""
-        pairs = ((lock, self._scene.now.get(lock.key)) for lock in self._job.locks)
+    def _held_locks(self, saved_ns: int) -> dict[str, SavedFile]:
+        """Returns the locks that the dead job has set for the undone save, and not for the one of *saved_ns*.
+
+        A flag such as `saving` would discredit the save that returns.
+        """
+        weights_ns = [one.began_ns for one in self._decision.writes if one.is_data]
+        border_ns = (saved_ns + min(weights_ns, default=self._decision.save.ended_ns)) // 2
+        locks = (lock for lock in self._job.locks if lock.began_ns > max(saved_ns, border_ns))
+        pairs = ((lock, self._scene.now.get(lock.key)) for lock in locks)
         held = (now for lock, now in pairs if now is not None and lock.has_made(now))
         return {file.key: file for file in held if file.key not in self._restored}
 

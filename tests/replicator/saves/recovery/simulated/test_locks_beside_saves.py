@@ -17,6 +17,10 @@ def locked(words, name="busy", holder="", held_s=2):
     return f"{holder}{name}=4711 1s {words} {held_s}s {holder}-{name}"
 
 
+def step(number):
+    return TRAINER.replace("#", str(number))
+
+
 REMOVED = {
     "a lock around fixed names": saves(locked(FIXED), pause_s=3),
     "a lock around the only save": f"{locked(FIXED, held_s=9)}",
@@ -25,20 +29,31 @@ REMOVED = {
     "a lock beside numbered saves": saves(locked(TRAINER)),
     "a lock inside a checkpoint": saves(locked(TRAINER, "checkpoint-#/busy", held_s=9)),
     "a lock for each file": saves(f"{locked('a.pt', 'a.pt.lock')} {locked('b.pt', 'b.pt.lock')}"),
-    "a flag of an evaluator": saves(f"{FIXED} 1:evaluating=1 9s 1:-evaluating"),
+    "a flag of an evaluator": saves(f"{FIXED} 1:evaluating=1 9s 1:-evaluating", pause_s=30),
+    "a stale lock that the next job removes": f"{saves(locked(FIXED))} busy=1 {FIXED} 70s !kill 5s -busy !0",
     "a pid file": f"train.pid=7 {saves(FIXED)} 200s -train.pid",
     "a pid file of a script": f"1:train.pid=7 {saves(FIXED)} 200s 1:-train.pid",
     "a pid file beside one save": f"train.pid=7 {FIXED} 200s -train.pid",
 }
+LIKE_PARTS = {
+    "a flag that is set half of the time": saves(f"{FIXED} 1:evaluating=1 9s 1:-evaluating"),
+    "a lock named like state": f"lock.json=1 1s {FIXED} 70s -lock.json",
+    "a request of a user": f"{saves(FIXED)} 1:STOP=1 1:!0 3s {FIXED} 70s -STOP",
+}
+LEAVES_LATER = pytest.mark.xfail(
+    reason="the next save may have begun with this removal", strict=True, raises=AssertionError
+)
 
 
 @pytest.mark.parametrize("has_cluster", mostly_long((False, True), False))
-@pytest.mark.parametrize("name", REMOVED)
+@pytest.mark.parametrize(
+    "name", [*REMOVED, *(pytest.param(name, marks=LEAVES_LATER) for name in LIKE_PARTS)]
+)
 def test_a_removed_lock_leaves_the_store(name, has_cluster):
     async def story(cluster):
         nodes = [await cluster.add() for _ in range(1 + 2 * has_cluster)]
         job = Story(cluster, *nodes)
-        await job.play(f"{REMOVED[name]} | {70 if 'only' in name else 25}s")
+        await job.play(f"{(REMOVED | LIKE_PARTS)[name]} | {70 if 'only' in name else 25}s")
         assert of_run(stored(cluster)).keys() == of_run(job.wanted).keys() - {
             key for key in job.wanted if key.endswith("/")
         }
@@ -51,6 +66,7 @@ OPENINGS = {
     "a marker": ("-done 20s a.pt b.pt done=ok", "-done 40s"),
     "a marker after a best model": ("best.pt -done 20s a.pt b.pt done=ok", "best.pt -done 40s"),
     "the state": ("-state.json 9s state.json a.pt b.pt", "-state.json 40s"),
+    "a marker, long before the weights": ("-done 150s a.pt b.pt done=ok", "-done 149s"),
 }
 
 
@@ -77,9 +93,30 @@ KILLED = {
     "a lock in a second save": f"{locked(TRAINER).replace('#', '3')} 70s | busy=8 1s {TORN} !kill",
     "a lock that is nearly always held": f"{saves(locked(TRAINER, held_s=9), pause_s=1)} busy=4711 | 1s {TORN} !kill",
     "a lock that an exception releases": f"{saves(locked(FIXED))} | busy=8 1s a.pt b.pt~ -busy !1",
-    "a lock after a whole save": f"{saves(locked(TRAINER))} busy=8... 1s {TRAINER.replace('#', '4')} 1s !kill",
+    "a lock after a whole save": f"{saves(locked(TRAINER))} busy=8... 1s {step(4)} 1s !kill",
     "a lock before any weights": f"{saves(locked(FIXED))} busy=8 !kill",
     "a released lock": f"{saves(locked(TRAINER), pause_s=0.5)} !kill",
+    "a flag that has not followed the save yet": (
+        f"{saves(f'{TRAINER} evaluating=1 300s -evaluating', pause_s=200)} {step(4)} 1s | !kill"
+    ),
+    "a flag of a whole stage": f"RUNNING=1 {step(1)} 1s -RUNNING 60s RUNNING=1 {saves(TRAINER, (2, 3))} | {TORN} !kill",
+    **{
+        f"the pending {name}": (
+            f"{saves(f'{TRAINER} {name}=1 5s -{name}', (1, 2), 60)} "
+            f"{step(3)} {name.replace('#', '3')}=1 60s | {TORN} !kill"
+        )
+        for name in ("todo_#.json", "checkpoint-#/not_synced")
+    },
+    **{
+        f"{name} goes long before the weights": (
+            f"{FIXED} {word} 20s {saves(f'-{name} 30s {FIXED} {word}', (2, 3), 20)} | -{name} 30s a.pt b.pt... !kill"
+        )
+        for name, word in (("done", "done=ok"), ("state.json", "state.json"))
+    },
+    "a rotation that begins with the state": (
+        f"{step(1)} 10s -checkpoint-1/trainer_state.json 20s -checkpoint-1 {step(2)} 10s | "
+        f"-checkpoint-2/trainer_state.json 20s -checkpoint-2 {TORN} !kill"
+    ),
 }
 
 
