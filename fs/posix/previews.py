@@ -20,7 +20,6 @@ import trio
 
 from fs.cache.open_files import OpenFiles, Stamp
 from fs.checkpoints.kinds import POINTER, UNSURE, kind_of
-from fs.checkpoints.vocabulary import is_tracker
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import database_of
@@ -96,10 +95,9 @@ class Previews:
     def _may_be_shown(self, ino: int) -> bool:
         """Returns False for weights, an index, a tracker, a database and a log. Raises OSError."""
         for key in ObjectKeys(self._index).keys(ino):
-            # last.ckpt.lock is named like a pointer
-            if kind_of(key) not in (UNSURE, POINTER) or database_of(os.fsencode(key)):
-                return False
-            if is_tracker(key) and not key.endswith((".lock", ".pid")):
+            kind = kind_of(key)
+            is_lock = kind is POINTER and key.endswith((".lock", ".pid"))  # last.ckpt.lock
+            if not (kind is UNSURE or is_lock) or database_of(os.fsencode(key)):
                 return False
         contents = self._open_files.arena.read(ino, TEXT_BYTES + 1)
         return len(contents) <= (NUMBER_BYTES if b"\0" in contents else TEXT_BYTES)
