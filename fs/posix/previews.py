@@ -53,9 +53,13 @@ class Previews:
         self._has_files = trio.Event()
 
     def watch(self, ino: int) -> None:
-        """Notes a file that may be new, and is open for writing."""
+        """Notes a new file that is open for writing."""
         self._new.setdefault(ino, None)
         self._has_files.set()
+
+    def forget(self, ino: int) -> None:
+        """Notes that a file has got real contents. A preview must not take their place, however soon it is emptied."""
+        self._new.pop(ino, None)
 
     async def run(self) -> None:
         """Publishes previews until cancelled."""
@@ -68,7 +72,7 @@ class Previews:
                 before, self._changed = self._changed, set()
                 async for ino in in_slices(sorted(self._new.keys() - self._publishing)):
                     if (stamp := self._stamp_if_tiny(ino)) is None:
-                        del self._new[ino]
+                        self.forget(ino)
                     elif not stamp.size or stamp == self._new[ino]:
                         continue
                     elif ino not in before:  # its close may follow at once
@@ -82,6 +86,8 @@ class Previews:
         """Returns None if a file needs no preview any more."""
         attr = self._index.attr(ino)
         if attr is None or not attr.nlink or not self._open_files.has_writers(ino):
+            return None
+        if ino not in self._new:
             return None
         # An empty version is from ftruncate(2), or from the close of a copy of the descriptor.
         if attr.size and not is_unclosed(self._index, attr):

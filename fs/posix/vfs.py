@@ -665,7 +665,7 @@ class Vfs:
             self.unclosed.note_writer(attr, flags)
             self._written.note_open(attr)
             self._note_writer(attr.ino, flags)
-            if self.shared is not None:
+            if self.shared is not None and not attr.version:
                 self.previews.watch(attr.ino)
             if flags & os.O_TRUNC and not flags & os.O_EXCL and not attr.size:
                 self.changes.add(attr.ino, Step(StepKind.EMPTY))
@@ -968,6 +968,8 @@ class Vfs:
         self._finishing[finished := trio.Event()] = ino
         if as_preview:
             self.open_files.previews[ino] = attr.version
+        elif attr.size:
+            self.previews.forget(ino)
         try:
             await self._record_version(attr)
         except OSError:

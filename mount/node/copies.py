@@ -198,7 +198,8 @@ class Copies(CacheOwner):
         """Returns the XXH3-128 checksum of the current version in hex, if it is known."""
         known = self._core.objects if self._cluster is None else self._cluster.replicas.locations
         digests = known.digests(attr.ino, attr.version) if self._core.has_copies else None
-        return None if digests is None else digests.whole.hex()
+        is_unknown = is_preview(self._core.index, attr)
+        return None if digests is None or is_unknown else digests.whole.hex()
 
     def upload_state(self, attr: Attr) -> tuple[str, int]:
         """Returns `store` and `since_ns` of a `FileReport`, as far as this node knows."""

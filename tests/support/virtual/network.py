@@ -32,6 +32,7 @@ from tests.support.virtual.weather import COPY_BYTES_PER_S, AmazonWeather
 
 ETCD, PEERS, STORE = LINKS = "etcd", "peers", "store"
 STORE_TIMEOUT_S = 5.0
+RETRANSMISSION_S = 120.0  # TCP repeats a lost segment at least this often
 UNMETERED_BYTES = 96 << 10  # smaller transfers pass larger ones
 ADDRESS = "10.0.0.1"
 
@@ -393,8 +394,11 @@ class ClientEnd:
         async def exchange() -> tuple[Any, memoryview]:
             with trio.CancelScope() as self._call:
                 if _is_cut(self._worker, PEERS) or PEERS in self._listener.worker.host.cut:
-                    await trio.sleep(timeout_s)
-                    raise TimeoutError("timed out")
+                    await trio.sleep(min(timeout_s, RETRANSMISSION_S))
+                    with trio.move_on_after(max(0, timeout_s - RETRANSMISSION_S)) as waiting:
+                        await self._until_connected()
+                    if waiting.cancelled_caught or timeout_s <= RETRANSMISSION_S:
+                        raise TimeoutError("timed out")
                 self._server.requests.send_nowait(request)
                 answer, body = await self._receive(timeout_s), b""
                 done = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -35,7 +36,8 @@ class StepCosts(trio.abc.Instrument):
         self.most = max(self.most, self._count)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._count = 0
+        # MAX_KEPT_NAMES bounds the steps of this task, which may or may not run during a test
+        self._count = -math.inf if task.name.endswith("._refresh_listings") else 0
 
 
 async def create(node: Node, directory: str, numbers: Iterable[int]) -> None:

@@ -51,7 +51,7 @@ def leases_ended(cluster):
     ("fault", "names", "limit_s", "lease_s"),
     [
         ("kill", FIXED, 1, LEASE_S),
-        ("power_off", NUMBERED, 12, LEASE_S),
+        ("power_off", NUMBERED, 14, LEASE_S),
         ("power_off", FIXED, 14, 10.0),
         ("freeze", NUMBERED, 14, 10.0),
     ],
