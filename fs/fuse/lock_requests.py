@@ -179,6 +179,7 @@ class LockRequests:
         )  # fmt: skip
         if await self._locks.lock(call, signals) or is_repeated:
             await self._tell_kernel(lock.fh & FH_INO_MASK)
+        await self._locks.end_if_refused(call, signals)
 
     async def _fcntl(
         self, lock: protocol.LockRequest, is_repeated: bool, signals: Signals
@@ -229,6 +230,11 @@ class LockRequests:
     def interrupt(self, unique: int) -> None:
         if unique in self._running:
             self._running[unique].deliver()
+
+    def note_refusal(self, unique: int) -> None:
+        """Notes that a request has been answered with EINTR, while its task goes on."""
+        if unique in self._running:
+            self._running[unique].is_refused = True
 
     # the last close of an open file
 

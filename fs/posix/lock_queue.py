@@ -75,6 +75,7 @@ class Signals:
         self._at_s = deadline_s
         self._scope = trio.CancelScope()
         self._after_s = 0.0
+        self.is_refused = False  # the kernel has got EINTR for the call already
 
     def deliver(self) -> None:
         self._at_s = min(self._at_s, trio.current_time())

@@ -167,6 +167,12 @@ class FileLocks:
                 await self._end(claim)
             raise
 
+    async def end_if_refused(self, call: LockCall, signals: Signals) -> None:
+        """Ends a lock whose call has failed for its process. Some kernels do not name it in the release of its file."""
+        claim = self._by_owner.get(call.owner)
+        if signals.is_refused and claim is not None and claim.request == call.request:
+            await self._end(claim)
+
     async def _acquire(self, call: LockCall, signals: Signals) -> None:
         """Returns when the owner has a lock. Another thread can have taken it."""
         if self._per_user[call.uid] >= MAX_PER_USER:

@@ -125,6 +125,21 @@ def test_lock_nb_waits_for_the_release_of_a_closed_file(is_local):
     run(story)
 
 
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_lock_ends_if_its_caller_has_got_eintr_before_the_grant(is_refused):
+    async def story(cluster):
+        a, b = await add(cluster, 2)
+        await b.write("run/f", b"data")
+        file, other = await open_on(a, b, path="run/f")
+        call, signals = LockCall(file.owner, file.fh, 0, 1, True, True), Signals()
+        await a.worker.call(a.locks.lock, call, signals)
+        signals.is_refused = is_refused
+        await a.worker.call(a.locks.end_if_refused, call, signals)
+        assert await other.lock() == (None if is_refused else "EAGAIN")
+
+    run(story)
+
+
 def test_a_lock_ends_with_the_lease_of_its_node():
     async def story(cluster):
         a, b = await add(cluster, 2)
