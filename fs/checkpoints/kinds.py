@@ -54,6 +54,8 @@ class Suffix(enum.Enum):
     HDF5 = ".h5", ".hdf5"
     BUNDLE = ".npz", ".pkl", ".pickle"  # like HDF5, as often results as weights
     DCP_SHARD = (".distcp",)
+    # only a program that copies in place, such as rsync, changes such a file
+    WRITTEN_WHOLE = ".pt", ".pth", ".ckpt", ".safetensors", ".distcp"
 
     def fits(self, key: str) -> bool:
         return key.lower().endswith(self.value)

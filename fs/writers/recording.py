@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.kinds import LOG, SMALL_BYTES, WEIGHTS, kind_of
+from fs.checkpoints.kinds import LOG, SMALL_BYTES, WEIGHTS, Suffix, kind_of
 from fs.checkpoints.names import guess, recognise
 from fs.checkpoints.records import SavedFile, replace
 from fs.checkpoints.vocabulary import is_tracker
@@ -31,8 +31,6 @@ RECENT_ENTRIES = 16
 SPARSE_ROLES = 1024
 TIMED_READS = 64
 TEXT_BYTES = 256
-# Only a program that copies in place, such as rsync, changes such a file.
-_NEVER_EDITED = ".distcp", ".safetensors", ".pt", ".pth", ".ckpt"
 
 
 class OpenEntries:
@@ -378,7 +376,7 @@ class RecordingVfs:
         if flags & os.O_TRUNC and not is_continued:
             self._begin(op, key, old, old, replaced)
         elif not flags & os.O_APPEND and kind_of(key, old.size) is WEIGHTS:
-            is_of_save = recognise(key) or guess(key) or key.endswith(_NEVER_EDITED)
+            is_of_save = recognise(key) or guess(key) or Suffix.WRITTEN_WHOLE.fits(key)
             if is_of_save and (edit := self._entry(op, Kind.FILE, key, old, old)):
                 self._entries.begin_edit(ino, edit)
         return fh

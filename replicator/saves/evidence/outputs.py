@@ -12,7 +12,7 @@ import posixpath
 import re
 from collections.abc import Callable
 
-from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
+from fs.checkpoints.kinds import LOG, STATE, WEIGHTS, Suffix, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, replace
@@ -28,7 +28,6 @@ from replicator.saves.recovery_rules.undo import UndoRefusal
 from replicator.saves.site import Names
 
 _MARKER = re.compile(r"done|success|commit|complete|finish|ready|meta|manifest", re.IGNORECASE)
-_WRITTEN_WHOLE = ".pt", ".pth", ".ckpt", ".safetensors"
 
 
 def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
@@ -66,7 +65,9 @@ def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
 
 
 def _may_be_loaded(key: str) -> bool:
-    return key.endswith(_WRITTEN_WHOLE) or (kind_of(key) is WEIGHTS and is_named_like_state(key))
+    if Suffix.WRITTEN_WHOLE.fits(key) or kind_of(key) is STATE:  # such as .metadata
+        return True
+    return kind_of(key) is WEIGHTS and is_named_like_state(key)
 
 
 def _is_of_rank(key: str) -> bool:
