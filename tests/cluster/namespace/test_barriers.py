@@ -10,25 +10,14 @@ import time
 
 import pytest
 
-from tests.cluster.conftest import NodeMaker
+from tests.cluster.namespace.test_flock import BOTH_WAYS
+from tests.cluster.namespace.test_flock import cluster as cluster
 from tests.fs.posix.lib import end_children, spawn
 from tests.support.tiers import by_tier
 from tests.support.waiting import wait_until
 
 SEED = int(os.environ.get("CKPTFS_SEED", "0"))
 PATHS = ["x", "y", "x/x", "x/y", "y/x", "x/x/x", "x/x/y"]
-BOTH_WAYS = pytest.mark.parametrize("order", [1, -1], ids=["a-b", "b-a"])
-
-
-@pytest.fixture(scope="module")
-def cluster(_etcd):
-    maker = NodeMaker(_etcd)
-    try:
-        maker.add("a")
-        maker.add("b", lane="plain")
-        yield maker
-    finally:
-        maker.close()
 
 
 @pytest.fixture
