@@ -1,5 +1,5 @@
 # Built from examples/deploy/Dockerfile, and pushed to your registry.
-image: ckptfs:0.8.0
+image: ckptfs:0.9.0
 # Required: s3://BUCKET/PREFIX.
 bucket: ""
 # EKS: the ARN of an IAM role with access to the bucket.

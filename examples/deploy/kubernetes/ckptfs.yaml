@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (ddd123cf6884). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (37dc84f5241c). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
@@ -81,7 +81,7 @@ spec:
         - {operator: Exists, key: sagemaker.amazonaws.com/node-health-status}
       initContainers:
         - name: prepare
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           # Creates the mountpoint, and reads the node's zone.
           command:
             - sh
@@ -109,7 +109,7 @@ spec:
             - {name: facts, mountPath: /facts}
       containers:
         - name: ckptfs
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command:
             - sh
             - -c
@@ -179,7 +179,7 @@ spec:
         # Keeps autoscalers from removing this node while the bucket may lack its files (rights.yaml). It requests
         # nothing, so that the pod fits wherever that of release 0.8.0 did.
         - name: hold
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command:
             - sh
             - -c

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (4fa03a263d68). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (4360fc265700). Edit only a copy.
 # The CSI node plugin: mounts volumes for pods, and keeps them working while the node's ckptfs pod is replaced.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -42,7 +42,7 @@ spec:
         - {operator: Exists, key: sagemaker.amazonaws.com/node-health-status}
       containers:
         - name: csi
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command:
             - sh
             - -c

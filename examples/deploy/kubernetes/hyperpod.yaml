@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (2953ba56020e). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (68093ba0c98a). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
@@ -66,7 +66,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: gateway
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command:
             - sh
             - -c

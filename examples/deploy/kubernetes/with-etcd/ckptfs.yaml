@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (a7aa1406fc2c). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (f2f89d033ba5). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
@@ -77,7 +77,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: prepare
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           # Creates the mountpoint, and reads the node's zone.
           command:
             - sh
@@ -108,7 +108,7 @@ spec:
             - {name: tls, mountPath: /tls}
       containers:
         - name: ckptfs
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command:
             - sh
             - -c
@@ -174,7 +174,7 @@ spec:
         # Keeps autoscalers from removing this node while the bucket may lack its files (rights.yaml). It requests
         # nothing, so that the pod fits wherever that of release 0.8.0 did.
         - name: hold
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command:
             - sh
             - -c

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (cc50d6c3cfff). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (b981f5844071). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1
@@ -83,7 +83,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: certificate
-          image: ckptfs:0.8.0
+          image: ckptfs:0.9.0
           command: [certificates.py, request, /api, /tls]
           securityContext: &closed
             allowPrivilegeEscalation: false
