@@ -11,6 +11,7 @@ import functools
 import itertools
 import json
 import os
+import pkgutil
 import signal
 import sys
 import threading
@@ -26,8 +27,19 @@ from fs.types import Fault
 from mount.daemon import worker
 from mount.node import kernel
 from mount.node import store as claiming
+from tests.support.waiting import NEVER_S
 
+# names like "fs.storage.ownership.RENEW_S" of timers that must not expire in the daemons of a test
+STOPPED_TIMERS = "TEST_STOPPED_TIMERS"
 _CALLS = frozenset("put start put_part complete abort copy delete head read_into list".split())
+
+
+def stop_timers() -> None:
+    """Sets the timers that the environment names to NEVER_S, in this process and its forks."""
+    for timer in os.environ.get(STOPPED_TIMERS, "").split():
+        owner, _, name = timer.rpartition(".")
+        assert hasattr(pkgutil.resolve_name(owner), name), timer
+        setattr(pkgutil.resolve_name(owner), name, NEVER_S)
 
 
 def install() -> None:

@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 from tests.mount.bootstrap.test_healing import save, site  # noqa: F401
+from tests.support.faults import STOPPED_TIMERS
 from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE
 
@@ -97,7 +98,9 @@ def test_a_node_does_not_claim_the_empty_mountpoint_of_its_store(site):  # noqa:
 
 @pytest.mark.long
 @pytest.mark.xfail(strict=True, reason="a missing record looks like a free store")
-def test_a_new_node_joins_a_cluster_whose_store_was_emptied(site):  # noqa: F811
+def test_a_new_node_joins_a_cluster_whose_store_was_emptied(site, monkeypatch):  # noqa: F811
+    renewals = "fs.storage.ownership.RENEW_S mount.daemon.bootstrap.healing.RENEW_S"
+    monkeypatch.setenv(STOPPED_TIMERS, renewals)  # either would write the record again
     site.start("a")
     before = site.record().id
     shutil.rmtree(site.store / ".ckptfs-tier")

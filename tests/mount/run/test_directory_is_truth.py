@@ -18,6 +18,7 @@ from mount.system.run_dir import RunDir
 from replicator.writeback.others.store_watch import INTERVAL_S
 from tests.mount.run.test_alone import HOURLY
 from tests.s3.bucket import PREFIX, Bucket
+from tests.support.faults import STOPPED_TIMERS
 from tests.support.services.rgw import REGION
 
 pytestmark = pytest.mark.mount
@@ -454,7 +455,9 @@ UNLIKE_BARE = {
     strict=True, reason="the mount has not followed the edit: docs/internals/limits.md"
 )
 @pytest.mark.parametrize("name", UNLIKE_BARE)
-def test_edit_is_seen_by_every_call(site, name):
+def test_edit_is_seen_by_every_call(site, name, monkeypatch):
+    looks = "mount.node.others.store_looks.INTERVAL_S replicator.writeback.others.store_watch.INTERVAL_S"
+    monkeypatch.setenv(STOPPED_TIMERS, looks)
     site.config.write_text("umount_drain_s = 5\nread_timeout_s = 5")
     compare_with_bare(site, "a", {name: UNLIKE_BARE[name]})
 

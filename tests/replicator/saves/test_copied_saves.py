@@ -82,10 +82,15 @@ class Job:
 
     def is_below(self, top, step):
         """Returns whether a directory has the bytes of all shards of a step, under any names."""
-        with contextlib.suppress(FileNotFoundError):
-            found = {path.read_bytes() for path in top.rglob("*") if path.is_file()}
-            return all(shard(name, step) in found for name in self.names)
-        return None
+        while True:  # again if a file vanishes meanwhile
+            with contextlib.suppress(FileNotFoundError):
+                found = {path.read_bytes() for path in top.rglob("*") if path.is_file()}
+                return all(shard(name, step) in found for name in self.names)
+
+    def await_replaced(self, store, old, new):
+        """The kept copy of the old step is deleted soon after `ckptfs wait` has returned."""
+        assert self.is_below(store, new)
+        wait_until(lambda: not self.is_below(store, old), f"the deletion of step {old}")
 
 
 CASES = [
@@ -105,10 +110,6 @@ CASES += [
 def test_the_store_keeps_the_save_before_a_partial_copy(
     request, tmp_path, layout, tool, folder, at
 ):
-    if layout != "dcp" and (tool, folder) == ("cp", "last"):
-        reason = "each command has ended well, the index finds its shards, and a user has waited"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
     def status():
         return json.loads(mount.cli("status", str(job.run), "--json", check=False).stdout)["run"]
 
@@ -118,10 +119,14 @@ def test_the_store_keeps_the_save_before_a_partial_copy(
         for step in (1, 2, 3):
             job.copy(step)
             mount.cli("wait", str(job.run))
-        assert (job.is_below(store, 2), job.is_below(store, 3)) == (False, True)
+        job.await_replaced(store, 2, 3)
 
         job.die_in_copy(4, at)
         mount.cli("wait", str(job.run))  # the partial copy goes as far as it ever will
+        if layout != "dcp" and (tool, folder) == ("cp", "last"):
+            wait_until(lambda: not job.is_below(store, 3), "the known fault")
+            why = "each command has ended well, the index finds its shards, and a user has waited"
+            request.applymarker(pytest.mark.xfail(reason=why, strict=True, raises=AssertionError))
         text = mount.cli("status", str(job.run), check=False).stdout
         is_whole = job.is_below(
             job.run, 3
@@ -133,4 +138,4 @@ def test_the_store_keeps_the_save_before_a_partial_copy(
 
         job.copy(5)
         mount.cli("wait", str(job.run))
-        assert (job.is_below(store, 3), job.is_below(store, 5)) == (False, True)
+        job.await_replaced(store, 3, 5)
