@@ -1,5 +1,7 @@
 """A mount of release 0.7.0 dies while it replaces a checkpoint in its bucket. This version continues the run."""
 
+import contextlib
+
 import pytest
 import xxhash
 
@@ -42,6 +44,18 @@ def stored(site):
     return {key.removeprefix(RUN): checksum(key) for key in keys}
 
 
+def await_manifest(site, mount):
+    """Release 0.7.0 takes .metadata for an output if it sees the rename before the close. A new worker looks again."""
+
+    def has_manifest():
+        return any("/series/" in key for key in site._object_keys())
+
+    with contextlib.suppress(AssertionError):
+        return wait_until(has_manifest, "the manifest", limit_s=10)
+    mount.run("restart")
+    return wait_until(has_manifest, "the manifest")
+
+
 def silence_after(proxy, changes):
     """Lets the bucket answer nothing after so many changes of the run. Returns a test for that."""
     seen = []
@@ -64,7 +78,7 @@ def test_run_resumes_from_one_whole_save(site, tmp_path, tensors, changes):
         old = site.mount("a", "s3")
         first = save(old, 1, tensors)
         old.run("wait")
-        wait_until(lambda: any("/series/" in key for key in site._object_keys()), "the manifest")
+        await_manifest(site, old)
         is_silent = silence_after(proxy, changes)
         second = save(old, 2, tensors)
         wait_until(is_silent, "a part of the switch")

@@ -44,7 +44,7 @@ def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
             return True
         # A slow save can look like an output too, but it replaces its predecessor.
         is_new = write.is_open and write.replaced_ns is None and not _may_be_loaded(key)
-        if not is_new or is_staged(key):
+        if not is_new or is_staged(key) or is_staged(write.key):  # the record can lag the rename
             return False
         usage, writes = names.usage_of(file), writer.writes if writer else ()
         is_alone = all(one.is_open for one in writes if one.role == write.role)

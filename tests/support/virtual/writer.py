@@ -75,9 +75,11 @@ class Process:
     async def write(self, path: str, data: bytes) -> None:
         await self.close(await self.begin(path, data))
 
-    async def write_and_sync(self, path: str, data: bytes) -> None:
-        fh = await self.begin(path, data)
+    async def sync(self, fh: int) -> None:
         await self.node._call(lambda: self._calls._vfs.fsync(fh))
+
+    async def write_and_sync(self, path: str, data: bytes) -> None:
+        await self.sync(fh := await self.begin(path, data))
         await self.close(fh)
 
     async def exit(self, status: int | None = 0) -> None:
