@@ -233,7 +233,10 @@ class ConfirmAnswer(Answer):
     removals: list[str] = []
 
     def warnings(self) -> list[str]:
-        silent = "the store has not confirmed that it still has the files that count as durable; ask again"
+        silent = (
+            "the store has not confirmed that it still has the files that count as durable, because it or the "
+            "elected node does not answer; ask again later"
+        )
         return [one.warning for one in self.damaged] + self.removals + [silent] * self.timed_out
 
 

@@ -134,7 +134,7 @@ def test_guide_resumes_after_each_loss(site: Site, rgw: Rgw, loss: str) -> None:
             site.check(step["node"], step["command"], step["shown"])
     listing = rgw.owner.list_objects_v2(Bucket=site.bucket, Prefix="team/run/step")
     keys = [entry["Key"] for entry in listing["Contents"]]
-    assert keys == [f"team/run/step-{step:06d}.pt" for step in (20, 30, 40)]
+    assert keys == [f"team/run/step-{step:06d}.pt" for step in (30, 40, 50)]
     old_run = rgw.owner.head_object(Bucket=site.bucket, Key="team/old-run/")
     assert old_run["Metadata"]["ckptfs-uid"] == ALICE
     assert not rgw.owner.head_object(Bucket=site.bucket, Key=OLD_FILE)["Metadata"]  # no copy

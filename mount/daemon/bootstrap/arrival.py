@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from fs.errors import STORE_OWNED, CkptfsError
-from fs.safety_times import EXPIRED_S, HEAL_S, LOOK_S
+from fs.safety_times import CLAIM_S, EXPIRED_S, HEAL_S, LOOK_S, RENEW_S
 from fs.storage.base import OWNER_KEY, ObjectStore, StoreError, StoreRefused
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owned
 from fs.storage.ownership import Ownership
@@ -62,13 +62,14 @@ class NodeArrival:
         self._watch = OwnerWatch(store, state)
         self._is_founder = self._is_checked = False
         self._first_owner_id = ""
+        self._began_s = 0.0
 
     async def run(self) -> None:
         """Returns when the state belongs to the store's cluster. Raises CkptfsError.
 
         A new node with a token may also return without a state. It then founds or joins as without a store.
         """
-        began_s = answered_s = trio.current_time()
+        self._began_s = answered_s = trio.current_time()
         while True:
             is_needed = self._is_founder or (self._ways.is_auto and not self._state.is_enrolled())
             try:
@@ -87,7 +88,7 @@ class NodeArrival:
                     raise CkptfsError(
                         f"not mounted after {SILENT_STORE_S:.0f} s of {reason}"
                     ) from None
-            if trio.current_time() > began_s + START_S:
+            if trio.current_time() > self._began_s + START_S:
                 raise CkptfsError(f"not mounted after {START_S:.0f} s of {reason}; mount again")
             self._on_waiting(reason)
             await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
@@ -133,7 +134,10 @@ class NodeArrival:
             try:
                 await ways.join(address)
             except NoGrant as error:
-                return f"waiting for the cluster of {self._store.describe()}: {error}"
+                text = f"waiting for the cluster of {self._store.describe()}"
+                if trio.current_time() < self._began_s + CLAIM_S:  # dead members are no news yet
+                    return f"{text}, which is starting or healing; that can take two minutes"
+                return f"{text}: {error}"
             return ""
         if ways.found is None and not self._state.is_enrolled():
             return ""
@@ -172,10 +176,10 @@ class NodeArrival:
             raise Owned(text, STORE_OWNED)
         if strangers := self._watch.strangers:
             return f"waiting for {url} to expire: it names {strangers[0]}, which belongs to another cluster"
-        return (
-            f"waiting up to {EXPIRED_S:.0f} s for {record.name}, which owns {store}, to answer or to expire; if it "
-            "runs, check the network between the nodes"
-        )
+        text = f"waiting up to {EXPIRED_S:.0f} s for {record.name}, which owns {store}, to answer or to expire"
+        if self._watch.has_seen_renewal and trio.current_time() > self._began_s + RENEW_S:
+            text += "; it seems to run, so check the network between the nodes"
+        return text
 
 
 async def withdraw(store: ObjectStore, state: StateDir) -> None:

@@ -291,7 +291,8 @@ def quorum_advice(state: StateDir, mountpoint: str, command: str, *, heals: bool
     members = ", ".join(address.host for address in known_members(state.tls))
     text = f"etcd has no quorum (its members: {members}): "
     if heals:
-        text += "the cluster heals itself within two minutes; to spare that wait "
+        text += "the cluster heals itself within two minutes, so you need not act, but new jobs wait until then; "
+        text += "to spare that wait "
     else:
         text += "mount them again; "
     text += "if most are off for good, not just unreachable, run"
