@@ -106,8 +106,9 @@ class Keeper:
                 while True:
                     wakeup = book.wakeup.next
                     await _retried("assign files to series", self._assign_noted)
-                    for series in {*book.series.values()} - tended:
-                        nursery.start_soon(self._tend, series)
+                    new = {*book.series.values()} - tended
+                    while new:  # a variable would keep the last one after it is forgotten
+                        nursery.start_soon(self._tend, new.pop())
                     tended = {*book.series.values()}
                     book.progress.send()
                     await wakeup.wait()

@@ -108,7 +108,7 @@ def _find_leftovers(
             objects.append(object_of(key)[1])
         elif (
             kind
-            not in b"node inbox writer keeper hold held writing editing ended journal vacant dead history".split()
+            not in b"node inbox writer keeper hold held writing editing ended journal vacant dead history prefetch".split()
         ):
             return [f"unknown key in etcd: {kv.key!r}"]
     left = [

@@ -73,4 +73,5 @@ def test_no_loss_goes_back_beyond_a_durable_save(sees_it, monkeypatch):
         assert await elected.read("run/step_4/model.pt") == bytes([4]) * SIZE
 
     monkeypatch.setattr(Reviewer, "review", review_in_turn)
-    run(story, has_store=True, replicas=0)
+    for seed in range(1 if sees_it else 20):  # the fault shows with about two seeds in three
+        run(story, seed=seed, has_store=True, replicas=0)

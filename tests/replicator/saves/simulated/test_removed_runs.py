@@ -75,6 +75,7 @@ def test_nothing_stays_of_removed_runs(options, monkeypatch):
         2  # it fills and empties, and must stay within the slack
     )
     limits["fs.writers.journal.MAX_ENDED"] = limits["fs.policy.grouping.MAX_CACHED"] = 1
+    limits["replicator.writeback.planning.differences.PAGE_ENTRIES"] = 2
     limits["replicator.cluster.transport.peer_client.POOL_PER_NODE"] = 2
     limits["replicator.writeback.manifests.store_side.MAX_PLAIN_DIRECTORIES"] = 1
     for name, limit in (LIMITS | limits).items():

@@ -304,7 +304,7 @@ def test_elected_node_follows_saves_without_a_pause(tmp_path, kind, seed):
 @pytest.mark.long
 @pytest.mark.xfail(strict=True, reason="a forced cut stores an overtaken save under its first name")
 def test_saves_without_a_pause_leave_no_temporary_names(tmp_path):
-    for seed in range(110, 125):
+    for seed in range(110, 190):  # about one in eight fails
         habit = SavingHabit("linked swap", seed, nodes=3, last=STORED + 3, pauses_in_save=False)
         (tmp_path / str(seed)).mkdir()
         check_plain_directory(habit, tmp_path / str(seed))
