@@ -26,6 +26,10 @@ from tests.support.waiting import DEADLINE_S
 
 Tree = dict[str, Any]
 
+OTHER_KINDS = (
+    b"node inbox writer keeper hold held writing editing ended journal vacant dead history prefetch"
+).split()
+
 
 def agree(
     url: str,
@@ -106,10 +110,7 @@ def _find_leftovers(
             others[key] = int(key.split(b"/")[1], 16)
         elif kind == b"object":
             objects.append(object_of(key)[1])
-        elif (
-            kind
-            not in b"node inbox writer keeper hold held writing editing ended journal vacant dead history prefetch".split()
-        ):
+        elif kind not in OTHER_KINDS:
             return [f"unknown key in etcd: {kv.key!r}"]
     left = [
         f"key of a deleted inode in etcd: {key!r}"
