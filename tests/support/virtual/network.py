@@ -169,13 +169,19 @@ class EtcdServer:
                     self._leases[lease] = ttl_s, now_s
                 elif renewed_s + ttl_s <= now_s:
                     self._revoke(lease)
-            if self._leases:
-                next_s = min(map(sum, self._leases.values()))
-                # a short lease may join the endless ones of a job
-                await self._clock.sleep_until(next_s if next_s < now_s + 1e6 else now_s + 1)
-            else:
-                self._granted = trio.Event()
-                await self._granted.wait()
+            next_s, self._granted = (
+                min(map(sum, self._leases.values()), default=math.inf),
+                trio.Event(),
+            )
+            async with trio.open_nursery() as nursery:
+                if next_s < now_s + 1e6:  # the leases of a job are endless
+                    nursery.start_soon(self._wake_at, next_s)
+                await self._granted.wait()  # a new lease may be shorter
+                nursery.cancel_scope.cancel()
+
+    async def _wake_at(self, time_s: float) -> None:
+        await self._clock.sleep_until(time_s)
+        self._granted.set()
 
     def _revoke(self, lease: int) -> None:
         self._leases.pop(lease, None)
