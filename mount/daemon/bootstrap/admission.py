@@ -24,6 +24,10 @@ from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY
 REMOVAL_S = 10.0
 
 
+class StoreIsClosed(JoinRefused):
+    """The store refuses the notes with which a new node proves its access."""
+
+
 class Applicant:
     """The *node* at *address*, whose key is in *state*. Its methods store the certificate.
 
@@ -62,7 +66,7 @@ class Applicant:
                 )
             return self._accept(authority, await protocol.ask(target, context, question(secret)))
         except (StoreRefused, NotPrivate, PermissionError) as error:
-            raise JoinRefused(
+            raise StoreIsClosed(
                 f"cannot join without reading and writing the store: {error}"
             ) from None
         except (NoGrant, JoinRefused):

@@ -31,7 +31,7 @@ from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with
 from mount.config.patience import patience_of
 from mount.config.settings import AUTO, JOIN_ADVICE, ConfigError, Settings, check_node
 from mount.daemon.bootstrap import certificates, own_address, protocol
-from mount.daemon.bootstrap.admission import REMOVAL_S, Applicant
+from mount.daemon.bootstrap.admission import REMOVAL_S, Applicant, StoreIsClosed
 from mount.daemon.bootstrap.arrival import NodeArrival, Ways, withdraw
 from mount.daemon.bootstrap.certificates import Authority
 from mount.daemon.bootstrap.etcd_process import find_etcd
@@ -298,6 +298,8 @@ class Enrolment(NamedTuple):
             try:
                 return self._save(node, address, await attempt())
             except (NoGrant, JoinRefused) as error:
+                if isinstance(error, StoreIsClosed) and not self._has_token_of(cluster.authority):
+                    raise  # no other node could help
                 errors.append(error)
         raise min(errors, key=lambda error: isinstance(error, JoinRefused))
 
