@@ -38,6 +38,7 @@ SILENT_S = RENEW_S + LEASE_S  # any owner has missed one
 EXPIRED_S = VALID_S + CLOCK_SKEW_S  # any owner has stopped writing, by its own clock
 HEAL_S = 2 * RENEW_S  # a cluster without a quorum waits at least this long for silent members
 CLAIM_S = EXPIRED_S + 5 * LOOK_S  # a start waits for the expiry, and then gives up
+HEALING_S = CLAIM_S + 2 * LEASE_S  # a cluster that can heal has done so by then
 ELASTIC_VANISHED_S = 3 * ROLL_CALL_S  # a node's notes stay out; torchrun itself gives it up sooner
 VANISHED_S = ELASTIC_VANISHED_S + NFS_DELAY_S  # the same in other jobs, which can wait for NFS
 RETURN_S = 86_400.0  # a silent job may be suspended overnight, so its unfinished files stay

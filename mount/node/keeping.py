@@ -22,7 +22,7 @@ from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
 from fs.errors import FsError
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.paths import directory_of
-from fs.safety_times import CLAIM_S, DEAD_AFTER_S, LEASE_S, RENEWALS_PER_LEASE
+from fs.safety_times import DEAD_AFTER_S, HEALING_S, RENEWALS_PER_LEASE
 from fs.threads import in_slices
 from mount.node.cluster.resting import RestingSeries
 from mount.node.coordinator import POLL_S, Coordinator, poll_s
@@ -48,7 +48,6 @@ MARK_S = 0.5  # the mark of a closed file disappears within this time
 LOOK_S = DEAD_AFTER_S + 5.0  # for the verdict on a silent node, and the recovery
 # An election of etcd, beyond the time for which a request is repeated. One that was sent just before its end times out.
 ELECTION_S = 3.0 + REQUEST_S
-HEALING_S = CLAIM_S + 2 * LEASE_S  # a cluster that can heal has done so by then
 LOOK_PAUSE_S = 30.0  # after a look without an answer, none waits during this pause
 
 

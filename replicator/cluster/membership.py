@@ -2,7 +2,8 @@
 
 Invariants:
 - Each live node has a record in etcd that is bound to a lease. When the lease expires, or a probe ends it
-  (replicator.cluster.probes), all other nodes consider it dead. It returns with a new lease.
+  (replicator.cluster.probes), all other nodes consider it dead. It returns with a new lease, but not while a
+  replacement has its name.
 - The lease of a job's node never expires, so a pause costs the node no file, lock or role. Only a probe ends it. A
   second key, the heartbeat, does expire, and shows which nodes to probe.
 - All nodes watch the records, and a save changes the statistics of all. So nodes take turns to publish mere statistics:
@@ -11,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -136,6 +138,9 @@ class Membership:
         self.lost: dict[str, float] = {}
         self._heartbeat = 0  # its lease
         self._answered_s = time.monotonic()
+        self._rival: tuple[str, float] | None = (
+            None  # the address that has its name, and since when
+        )
         self._stopped_s: dict[str, float] = {}  # when the heartbeats of members have expired
 
     async def run(self) -> None:
@@ -181,6 +186,8 @@ class Membership:
         if not self.lease or not await self._etcd.keep_alive(self.lease):
             if self.lease:
                 self._lapsed_s = time.monotonic()
+            if self.expires:
+                await self._require_own_name()
             self.lease = await self._etcd.grant(
                 math.ceil(self._lease_s) if self.expires else ENDLESS_S
             )
@@ -195,6 +202,27 @@ class Membership:
         if needs_update(self._published, record, now_s - self._published_s, members, is_turn):
             await self._etcd.txn(Txn().put(node_key(self._node), encode(record), self.lease))
             self._published, self._published_s = record, now_s
+
+    async def _require_own_name(self) -> None:
+        """Raises Unavailable while another mount has the name of this node."""
+        kv, _ = await self._etcd.get(node_key(self._node))
+        record = None
+        with contextlib.suppress(BadRecord):
+            record = decode(NodeRecord, kv.key, kv.value) if kv.value else None
+        if record is None or record.incarnation == self._local.describe().incarnation:
+            self._rival = None
+            return
+        self._rival = self._rival or (record.address, trio.current_time())
+        raise Unavailable(f"another mount uses the name of node {self._node}")
+
+    def why_replaced(self) -> str:
+        """Says that a replacement has this node's name; "" if none has. A restored etcd revives dead ones briefly."""
+        if self._rival is None or trio.current_time() < self._rival[1] + 2 * self._lease_s:
+            return ""
+        return (
+            f"the machine at {self._rival[0]} has replaced node {self._node}, so this mount can change nothing: "
+            "copy its unsaved files, unmount it with --force --discard, and mount it with another --node"
+        )
 
     async def _renew_heartbeat(self) -> None:
         if not self._heartbeat or not await self._etcd.keep_alive(self._heartbeat):

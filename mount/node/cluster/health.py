@@ -84,6 +84,8 @@ class NodeHealth:
         found = self._rules.warnings(with_paths=caller.get().is_manager, inherits=self._runs_etcd)
         if problem := describe_old_nodes(self._membership.members, self._settings.node):
             found.append(problem)
+        if problem := self._membership.why_replaced():
+            found.append(problem)
         if self.etcd_state() == "full":
             found.append(f"etcd is out of space, so changes stay on this node: {REMEDY}")
         if not wants_tls(self._settings.cluster):

@@ -12,6 +12,7 @@ import trio
 from fs.metadata.object_table import StoredObject
 from fs.policy.grouping import Grouping
 from fs.posix.vfs import Vfs
+from fs.safety_times import HEALING_S
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import Settings, parse_address
 from mount.node.cache import Cache
@@ -103,6 +104,7 @@ class ClusterNames:
             peers=cycles.peer_listings.stand_in(),
             journal=core.own_files.journal,
             may_wait=partial(_may_wait, core, self.membership) if resources.is_job else None,
+            healing_s=HEALING_S if self.heals else 0.0,
         )
 
         self.leader: Leader | None = None

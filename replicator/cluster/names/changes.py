@@ -187,9 +187,11 @@ class Namespace:
         """Creates an inode that must be new: a directory, a symlink, or a file with O_EXCL."""
         view.ino = record.ino
         self.require_directory(view, place[0])
-        if view.name(place) is not None:
+        if (found := view.name(place)) is None:
+            return self.write(view, record, [], [place], now_ns)
+        if found.ino != record.ino:  # otherwise the answer to an attempt before an outage was lost
             raise exists()
-        return self.write(view, record, [], [place], now_ns)
+        return found
 
     def publish(self, view: View, place: Place, record: Record, now_ns: int) -> Record:
         """Publishes a file that only this node knew, because it was created here. The later close wins the name."""

@@ -27,7 +27,7 @@ from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listed_files import ListedFiles
 from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.name_reader import NameReader
-from replicator.cluster.names.offline.etcd_access import EtcdAccess, PeerListings
+from replicator.cluster.names.offline.etcd_access import EtcdAccess, Outages, PeerListings
 from replicator.cluster.names.records import (
     Place,
     Record,
@@ -83,6 +83,7 @@ class ClusterCatalog:
         cache_s: float,
         has_lapsed: Callable[[float], bool],
         import_names: ImportNames,
+        outages: Outages,
         peers: PeerListings | None = None,
     ) -> None:
         self._transactions = transactions
@@ -95,7 +96,7 @@ class ClusterCatalog:
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
 
-        self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers)
+        self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers, outages)
         self.change, self.go_offline = access.change, access.go_offline
 
         self.unchanged_s = rights.unchanged_s
@@ -287,7 +288,11 @@ class ClusterCatalog:
         )
         writer = self._arena_number if stat.S_ISREG(new.mode) else 0
         record = replace(record_of(new, writer), target=target)
-        await self.access.change(lambda view: self._namespace.make(view, place, record, now_ns), op)
+        await self.access.change(
+            lambda view: self._namespace.make(view, place, record, now_ns),
+            op,
+            is_mkdir=record.is_dir,
+        )
         if record.is_dir:
             with self._index.transaction():
                 self._cache.set_listed(record.ino, 0)  # it was empty

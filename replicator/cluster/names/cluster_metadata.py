@@ -33,7 +33,7 @@ from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
 from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.name_reader import CACHE_S
-from replicator.cluster.names.offline.etcd_access import PeerListings
+from replicator.cluster.names.offline.etcd_access import Outages, PeerListings
 from replicator.cluster.names.offline.settling import Settler
 from replicator.cluster.names.offline.witness import read_note
 from replicator.cluster.names.records import ROOT_PLACE, Found, decode, name_key
@@ -106,6 +106,7 @@ class ClusterMetadata:
         peers: PeerListings | None = None,
         journal: Journal | None = None,
         may_wait: MayWait = None,
+        healing_s: float = 0.0,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -129,6 +130,7 @@ class ClusterMetadata:
             self.transactions, self.namespace, inodes, local, holders, self.rights, self.subscriptions,
             calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
             peers=peers, has_lapsed=membership.has_lapsed, import_names=import_names,
+            outages=Outages(healing_s, membership.why_replaced),
         )  # fmt: skip
         self._listings = self.catalog.access.listings
         self.trimmer = Trimmer(inodes, self._listings, self.transactions, self)

@@ -23,7 +23,7 @@ import trio
 
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
-from fs.types import InodeNumber
+from fs.types import ROOT_NUMBER, InodeNumber
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.records import Found, encode, is_head, names_head, where_key
 from replicator.cluster.names.store_names import StoreNames
@@ -91,9 +91,21 @@ class PeerNames:
                 nursery.start_soon(self._ask, node, directory)
         return set() if self._store is None else await self._store.find_unknown(directory)
 
+    async def are_silent(self) -> bool:
+        """Returns whether no other node answers. Among many, one that was not asked probably does."""
+        if len(nodes := self._nodes()) > MAX_ASKED:
+            return False
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(self._ask, node, ROOT_NUMBER)
+        return all(map(self._is_silent, nodes))
+
+    def _is_silent(self, node: str) -> bool:
+        return trio.current_time() < self._silent_until_s.get(node, -math.inf)
+
     async def _ask(self, node: str, directory: InodeNumber) -> bool:
         """Learns the names that one node knows. Returns whether it knows all."""
-        if trio.current_time() < self._silent_until_s.get(node, -math.inf):
+        if self._is_silent(node):
             return False
         request = NamesRequest(directory)
         try:

@@ -6,6 +6,9 @@ Invariants:
 - A name of which nothing is known is an error, never a missing file. Before a directory is first used, other nodes
   are asked for its names (replicator.cluster.names.peer_names). A name that only the object store shows is an error
   too.
+- Programs take such an error for a missing file. So in a cluster that heals itself, the lookup waits for that.
+- So does a mkdir, unless this node is alone. Otherwise each rank would make its own directory for a save, and the
+  rank that renames or deletes it would miss the files of the others.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 
@@ -48,6 +51,19 @@ class PeerListings(Protocol):
     async def read(self, directory: InodeNumber) -> set[bytes]:
         """Learns the names in a directory from them. Returns further names that it may have."""
 
+    async def are_silent(self) -> bool:
+        """Returns whether none of them answers."""
+
+
+class Outages(NamedTuple):
+    """*healing_s*: after this time, an outage has ended by itself; 0: it needs a person.
+
+    *why_replaced*: returns why this node's outage will not end, or "".
+    """
+
+    healing_s: float = 0.0
+    why_replaced: Callable[[], str] = str
+
 
 @dataclass(slots=True)
 class _Inquiry:
@@ -66,7 +82,10 @@ class EtcdAccess:
         inodes: Inodes,
         read_timeout_s: float,
         peers: PeerListings | None,
+        outages: Outages,
     ) -> None:
+        self._outages = outages
+        self._healed_s = -math.inf  # until then, a mkdir waits for the end of this outage
         self._transactions = transactions
         self._inodes = inodes
         self.listings = Listings(inodes)
@@ -87,6 +106,8 @@ class EtcdAccess:
             state = "out of space" if isinstance(error, OutOfSpace) else "unreachable"
             log.error("etcd is %s; changes stay on this node until it is back: %s", state, error)
             self.is_offline = True
+            if not isinstance(error, OutOfSpace):
+                self._healed_s = trio.current_time() + self._outages.healing_s
             with self._index.transaction():
                 self._cache.forget_listings(MAX_LISTING_AGE_S)
         self.went_offline.set()
@@ -99,6 +120,7 @@ class EtcdAccess:
         self.is_offline = False
         self.went_offline = trio.Event()
         self._asked.clear()
+        self._healed_s = -math.inf
 
     @contextlib.contextmanager
     def pausing_changes(self) -> Iterator[None]:
@@ -149,9 +171,9 @@ class EtcdAccess:
             self.go_offline(error)
 
     async def wait_for(self, keys: Iterable[bytes], timeout_s: float = math.inf) -> None:
-        """Reads keys that are not cached. Raises FsError EIO after *timeout_s*, or the timeout of reads."""
-        wanted = list(keys)
-        deadline_s = trio.current_time() + min(timeout_s, self._read_timeout_s)
+        """Reads keys that are not cached. Raises FsError EIO after *timeout_s*, but outlasts a healing."""
+        wanted, timeout_s = list(keys), min(timeout_s, self._read_timeout_s)
+        deadline_s = trio.current_time() + max(timeout_s, self._outages.healing_s)
         while True:
             try:
                 await self.listings.learn(await self._transactions.read(wanted, lists=True))
@@ -165,13 +187,27 @@ class EtcdAccess:
                     raise FsError(errno.EIO, str(error)) from None
             await trio.sleep(RETRY_S)
 
-    async def change(self, decide: Callable[[View], T], op: Op = NO_OP) -> T:
+    async def _await_healing(self) -> None:
+        """Returns when the outage has ended or should have, or if no other node can make changes beside this one."""
+        if self._peers is None or await self._peers.are_silent():
+            self._healed_s = -math.inf
+        while trio.current_time() < self._healed_s:  # noqa: ASYNC110
+            await trio.sleep(RETRY_S)
+
+    async def change(
+        self, decide: Callable[[View], T], op: Op = NO_OP, *, is_mkdir: bool = False
+    ) -> T:
         """Executes a change in etcd or, while it is unreachable, on this node."""
         while True:
             if not self.is_offline:
                 with self.noticing_outage():
                     return await self._transactions.change(self._inodes, decide, op)
                 # the change may have been executed; settling finds that out
+            if problem := self._outages.why_replaced():
+                raise FsError(errno.EIO, problem)
+            if is_mkdir and trio.current_time() < self._healed_s:
+                await self._await_healing()
+                continue
             if self._pause is not None:
                 await self._pause.wait()
                 continue

@@ -2,8 +2,9 @@
 
 import pytest
 
+from fs.safety_times import HEALING_S
 from mount.node.cluster import names
-from mount.node.keeping import ELECTION_S, HEALING_S, LOOK_S
+from mount.node.keeping import ELECTION_S, LOOK_S
 from tests.replicator.saves.recovery.simulated.test_first_looks import look
 from tests.support.virtual.cluster import LEASE_S, run
 
