@@ -170,7 +170,7 @@ class Vfs:
         self.writing = Writing(index, open_files, self, leaks, self.shared)
         self._orphans = Orphans(index, open_files, fault)
         self._listings: OrderedDict[tuple[int, int], tuple[int, list[DirEntry]]] = OrderedDict()
-        self._finishing: dict[trio.Event, int] = {}  # files whose new version is being recorded
+        self._finishing: dict[trio.Event, Attr] = {}  # new versions that are being recorded
         # files that a lock is filling with a newer version, and whether that has failed
         self.half_copied: dict[int, bool] = {}
         self.locked_by_writer: set[int] = set()  # the end of the lock publishes them
@@ -456,7 +456,8 @@ class Vfs:
 
     def _next_version(self, attr: Attr) -> int:
         if self.shared is not None:
-            return self.shared.next_version(attr.version)
+            unrecorded = (each.version for each in self._finishing.values() if each.ino == attr.ino)
+            return self.shared.next_version(max([attr.version, *unrecorded]))
         return attr.version + 1
 
     def _chown(self, attr: Attr, change: Change) -> Attr:
@@ -965,7 +966,7 @@ class Vfs:
             self.open_files.note_cut(attr)
         self.open_files.logs.note_version(recorded)
         attr = attr._replace(version=self._next_version(recorded))
-        self._finishing[finished := trio.Event()] = ino
+        self._finishing[finished := trio.Event()] = attr
         if as_preview:
             self.open_files.previews[ino] = attr.version
         elif attr.size:
@@ -1012,11 +1013,11 @@ class Vfs:
     # open files under a lock (fs.posix.locked_files)
 
     def is_finishing(self, ino: int) -> bool:
-        return ino in self._finishing.values()
+        return any(each.ino == ino for each in self._finishing.values())
 
     async def wait_finished(self, ino: int) -> None:
         """Returns when no new version of a file is being recorded."""
-        while running := [event for event, each in self._finishing.items() if each == ino]:
+        while running := [event for event, each in self._finishing.items() if each.ino == ino]:
             await running[0].wait()
 
     @contextlib.contextmanager

@@ -76,3 +76,32 @@ def test_a_log_in_mode_w_replaces_the_lines_of_others():
         assert "lines of train.log were lost" in losses(one)[0]
 
     run(story)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_two_closes_at_one_time_make_two_versions(seed):
+    """With one version, the node that has copied the first would append to it, and drop the second line."""
+
+    async def story(cluster):
+        a, b = [await cluster.add() for _ in range(2)]
+        await a.write("train.log", b"start\n")
+        await cluster.sleep(30)
+        first, second = [await a.open("train.log", os.O_APPEND) for _ in range(2)]
+        vfs, sizes = a.parts.vfs, {}
+        record = vfs._record_version
+
+        async def note(attr):
+            assert sizes.setdefault(attr.version, attr.size) == attr.size
+            await record(attr)
+
+        vfs._record_version = note
+        async with trio.open_nursery() as nursery:
+            a.append(first, b"one\n")
+            nursery.start_soon(a.close_file, first)
+            while not sizes:
+                await trio.lowlevel.checkpoint()
+            a.append(second, b"two\n")
+            await a.close_file(second)
+        assert len(sizes) >= 2 and await b.read("train.log") == b"start\none\ntwo\n"
+
+    run(story, seed=seed)
