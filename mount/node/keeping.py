@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -202,9 +203,9 @@ class Keeping:
         """Waits until a job finds a whole save in a directory. The limit includes the *waited_s* of earlier looks."""
         if self._cluster is not None:
             self._cluster.replicas.job_failures.note_callers()
-        if waited_s >= LOOK_S - MARK_S:
-            return
         if (cluster := self._cluster) is None or (resting := self._resting) is None:
+            if waited_s >= LOOK_S - MARK_S:
+                return
 
             async def look_alone() -> bool:
                 with trio.move_on_after(LOOK_S - waited_s), contextlib.suppress(CommandError):
@@ -217,8 +218,13 @@ class Keeping:
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
         since_s = trio.current_time()
-        if cluster.names.heals and not await self._has_etcd(cluster):
-            await self._await_healing(cluster, directory, waited_s)
+        if cluster.names.heals:
+            if not await self._has_etcd(cluster):
+                await self._await_healing(cluster, directory, waited_s)
+            # The recovery begins only after the healing, so earlier waits do not count.
+            waited_s = min(waited_s, (time.time_ns() - cluster.names.metadata.settled_ns) / 1e9)
+        if waited_s >= LOOK_S - MARK_S:
+            return
 
         async def end_if_resting() -> None:
             if await resting.needs_no_keeper(directory):

@@ -7,6 +7,7 @@ from mount.node.cluster import names
 from mount.node.keeping import ELECTION_S, LOOK_S
 from tests.replicator.saves.recovery.simulated.test_first_looks import look
 from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.network import PEERS, STORE
 
 DATA = bytes(range(256)) * 300
 
@@ -40,6 +41,27 @@ def test_a_job_on_a_returning_node_finds_what_the_others_find(name, own_etcd):
         cluster.nursery.start_soon(reconnect)
         assert 60 < await look(cluster, node, "run/") < 60 + LOOK_S
         assert await node.read(f"run/{name}") == await elected.read(f"run/{name}")
+
+    run(story, has_store=True)
+
+
+def test_a_wait_above_the_run_does_not_use_up_that_for_its_recovery(own_etcd):
+    async def story(cluster):
+        a, b, c = [await cluster.add() for _ in range(3)]
+        await b.write("run/step_1/model.pt", DATA)
+        await b.ask("wait")
+        assert await c.listdir("run")
+        b.cut(PEERS, STORE)
+        await b.write("run/step_2/model.pt", DATA)
+        cluster.etcd.is_up = False
+        for node in (a, b):
+            node.power_off()
+        await cluster.sleep(100)
+        cluster.etcd.is_up = True
+        while not c.parts.cluster.names.metadata.settled_ns:
+            await cluster.sleep(0.1)
+        await c.worker.call(c.parts.keeping.look, "run/", 90.0)
+        assert await c.listdir("run") == ["step_1/"]
 
     run(story, has_store=True)
 
