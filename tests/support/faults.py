@@ -39,7 +39,8 @@ def stop_timers() -> None:
     for timer in os.environ.get(STOPPED_TIMERS, "").split():
         owner, _, name = timer.rpartition(".")
         assert hasattr(pkgutil.resolve_name(owner), name), timer
-        setattr(pkgutil.resolve_name(owner), name, NEVER_S)
+        never = int(NEVER_S * 1e9) if name.endswith("_NS") else NEVER_S
+        setattr(pkgutil.resolve_name(owner), name, never)
 
 
 def install() -> None:

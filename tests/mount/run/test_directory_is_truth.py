@@ -217,7 +217,8 @@ def test_lagging_etcd_brings_no_deleted_file_back(site):
 
 
 @long
-def test_cluster_keeps_both_versions_of_a_log(site):
+def test_cluster_keeps_both_versions_of_a_log(site, monkeypatch):
+    monkeypatch.setenv(STOPPED_TIMERS, "replicator.writeback.planning.scheduler.APPEND_INTERVAL_NS")
     site.config.write_text(HOURLY)
     script = f"echo a | tee train.log open.log gone.log; {UPLOADED}; echo 1 > args.json; ckptfs persist ."
     script += "; ckptfs wait .; save 4; echo b | tee -a train.log gone.log"
