@@ -150,6 +150,7 @@ class Settler:
         self._merged: dict[InodeNumber, InodeNumber] = {}
         self._waiting: set[InodeNumber] = set()
         self._keys: set[bytes] = set()  # that this run settles
+        self._mtimes_ns: dict[InodeNumber, int] = {}  # before this run changes them
         self._is_last_try = False
         self.conflicts = 0
         # the transaction that is decided on now
@@ -167,6 +168,8 @@ class Settler:
         self._merged, self._keys = {}, set(keys)
         waiting = self._changed_inodes(keys)
         self._waiting = set(waiting)
+        attrs = ((ino, self._inodes.index.attr_by_number(ino)) for ino in waiting)
+        self._mtimes_ns = {ino: attr.mtime_ns for ino, attr in attrs if attr is not None}
         self._is_last_try = False
         while waiting:
             deferred = [ino for ino in waiting if not await self._try(ino)]
@@ -333,9 +336,9 @@ class Settler:
         written = self._namespace.write(view, record, before, names, self._now_ns)
         if names and record.is_file:
             self._namespace.notify_holders(view, written)
-        attr = self._inodes.index.attr_by_number(record.ino) if record.is_dir else None
-        if names and attr is not None and member.change.old not in (None, member.change.record):
-            view.put(time_key(record.ino), attr.mtime_ns)
+        mtime_ns = self._mtimes_ns.get(record.ino) if record.is_dir else None
+        if names and mtime_ns is not None and member.change.old not in (None, member.change.record):
+            view.put(time_key(record.ino), mtime_ns)
 
     def _make_room(
         self, view: View, place: Place, record: Record, change: OfflineChange
