@@ -21,6 +21,7 @@ from fs.threads import in_slices
 from fs.types import Attr
 from mount.control.handlers.drain import MAX_NAMED, RETRY_S, uploads_last
 from mount.node.node import Node
+from replicator.cluster.etcd import EtcdError
 from replicator.writeback.durability import DURABLE, REMOTE, SKIPPED
 
 MAX_AT_ONCE = 100
@@ -45,6 +46,9 @@ class UnstoredLog:
             while True:
                 await trio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_S)
+                if (cluster := self._node.cluster) is not None:  # learns which replicas are stored
+                    with trio.move_on_after(FIRST_DELAY_S), contextlib.suppress(EtcdError):
+                        await cluster.handover.find_unsafe()
                 await self._update()
 
         await self._update()

@@ -199,6 +199,7 @@ class Handover:
             await trio.sleep(POLL_S)
         await until_published()
         await self._finish_uploads()
+        await self.find_unsafe()  # reads the uploads of files whose other nodes leave too by now
         self.has_last_copies = False
         await membership.refresh()
         while membership.outage_s < ELECTIONS_S and self._is_needed():  # noqa: ASYNC110

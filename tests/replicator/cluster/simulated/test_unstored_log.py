@@ -1,5 +1,6 @@
 """The log of nodes that stop names their unstored files before SIGKILL can come, and says what became of them."""
 
+import pytest
 import trio
 
 from mount.control.handlers.drain import drain_before_exit
@@ -17,7 +18,8 @@ async def stop(node, lines):
 
     async def drain():
         async with UnstoredLog(node.parts, lambda _, line: lines.append(line)).following():
-            await drain_before_exit(node.parts, 240)
+            answer = await drain_before_exit(node.parts, 240)
+        lines.extend(f"lost: {each.key}" for each in answer.unsaved)
 
     await node.worker.call(drain)
 
@@ -26,7 +28,8 @@ def paths(lines, label):
     return [line.removeprefix(f"{label}: ") for line in lines if line.startswith(f"{label}: ")]
 
 
-def test_killed_nodes_have_named_their_files():
+@pytest.mark.parametrize("seed", range(4))
+def test_killed_nodes_have_named_their_files(seed):
     """Each file has a replica, so it is at risk only when the nodes see that all of them stop."""
 
     async def story(cluster):
@@ -49,9 +52,9 @@ def test_killed_nodes_have_named_their_files():
             fault.times = 0
         for lines in logs.values():
             assert sorted(paths(lines, STORED)) == sorted(paths(lines, NAMED))
-            assert "old.pt" not in paths(lines, NAMED)
+            assert "old.pt" not in paths(lines, NAMED) and not paths(lines, "lost")
 
-    run(story, has_store=True)
+    run(story, seed=seed, has_store=True)
 
 
 def test_newest_weights_are_named_first_and_few(monkeypatch):
