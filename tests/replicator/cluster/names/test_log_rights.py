@@ -326,7 +326,8 @@ def test_a_holder_that_was_taken_for_dead_loses_no_line_silently(fault):
     async def story(cluster):
         nodes = _, b, c = await three_nodes(cluster)
         lines = await log_lines(cluster, b, 100)
-        await cluster.sleep(2)
+        with trio.move_on_after(2):
+            await cluster.keep_timers_exact()
         await append(b, LOG, b"late\n")
         assert rights_of(b)
         getattr(b, fault)()
