@@ -27,6 +27,7 @@ from typing import Any
 import trio
 
 from fs.errors import STORE_LOST, CkptfsError, CodedError
+from fs.safety_times import HEALING_S
 from fs.storage.boards import Board
 from fs.storage.owner import Generation
 from mount.daemon.bootstrap import plan, protocol, succession
@@ -295,7 +296,8 @@ class Agent:
         command = f"ckptfs recover-quorum {mountpoint}"
         if self._is_starting:
             command += f" --state-dir {shlex.quote(str(self._state.path))}"
-        heals = self._healer is not None and self._healer.is_able
+        is_overdue = time.monotonic() > self._quorum_s + HEALING_S
+        heals = self._healer is not None and self._healer.is_able and not is_overdue
         return quorum_advice(self._state, mountpoint, command, heals=heals)
 
     async def _report_start(self, *, is_settled: bool, has_quorum: bool) -> None:

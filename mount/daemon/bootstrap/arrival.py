@@ -63,6 +63,7 @@ class NodeArrival:
         self._is_founder = self._is_checked = False
         self._first_owner_id = ""
         self._began_s = 0.0
+        self._owner = "", 0.0  # the ID in the record, and since when
 
     async def run(self) -> None:
         """Returns when the state belongs to the store's cluster. Raises CkptfsError.
@@ -106,6 +107,8 @@ class NodeArrival:
             return ""  # the agent does the rest
         owner_id = "" if now.record is None else now.record.id
         self._first_owner_id = self._first_owner_id or owner_id
+        if owner_id != self._owner[0]:
+            self._owner = owner_id, trio.current_time()
         # not from a node that has started with the same flag, and was faster
         if (
             ways.takes_over
@@ -177,7 +180,8 @@ class NodeArrival:
         if strangers := self._watch.strangers:
             return f"waiting for {url} to expire: it names {strangers[0]}, which belongs to another cluster"
         text = f"waiting up to {EXPIRED_S:.0f} s for {record.name}, which owns {store}, to answer or to expire"
-        if self._watch.has_seen_renewal and trio.current_time() > self._began_s + RENEW_S:
+        # a founder does not answer at once
+        if self._watch.has_seen_renewal and trio.current_time() > self._owner[1] + RENEW_S:
             text += "; it seems to run, so check the network between the nodes"
         return text
 

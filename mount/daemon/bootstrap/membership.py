@@ -287,15 +287,12 @@ async def fetch_authority_key(state: StateDir, members: list[Address]) -> None:
 
 
 def quorum_advice(state: StateDir, mountpoint: str, command: str, *, heals: bool = False) -> str:
-    """Returns the remedy for a lost quorum. *command* recovers it on this node. *heals*: the cluster does that."""
+    """Returns the remedy for a lost quorum. *command* recovers it on this node. *heals*: there is no need yet."""
     members = ", ".join(address.host for address in known_members(state.tls))
     text = f"etcd has no quorum (its members: {members}): "
     if heals:
-        text += "the cluster heals itself within two minutes, so you need not act, but new jobs wait until then; "
-        text += "to spare that wait "
-    else:
-        text += "mount them again; "
-    text += "if most are off for good, not just unreachable, run"
+        return f"{text}the cluster heals itself in about two minutes, so you need not act; new jobs wait until then"
+    text += "mount them again; if most are off for good, not just unreachable, run"
     if state.has_etcd_data():
         return f"{text}: {command}"
     return f"{text} on one that is left: ckptfs recover-quorum {mountpoint}"

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from mount.daemon.bootstrap import plan
+from mount.daemon.bootstrap.membership import quorum_advice
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.state_dir import Address
 from tests.mount.bootstrap.conftest import Node
@@ -59,8 +60,10 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     wait_until(lambda: not d.agent()["has_quorum"], "d notices the loss", 0.2)
     (d.path / "second").write_text("without a quorum")
     printed = " ".join(d.mount.cli("status", str(d.path)).stdout.split())
-    command = re.search(r"run: ckptfs (recover-quorum \S+)", printed)
-    assert command, printed
+    assert "you need not act" in printed and "recover-quorum" not in printed
+    advice = quorum_advice(d.state, str(d.path), f"ckptfs recover-quorum {d.path}")  # if that fails
+    command = re.search(r"run: ckptfs (recover-quorum \S+)", advice)
+    assert command, advice
     d.mount.cli(*shlex.split(command[1]))
     assert d.mount.status()["cluster"]["etcd"] == "reachable"
     d.wait_for_members("d")
