@@ -199,7 +199,7 @@ RULES_KEY, OWNER_ID_KEY, GENERATION_KEY = b"_rules", b"_owner", b"_generation"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
 # key prefixes
 NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
-UPLOADS, HEARTBEATS, FORKS = b"_upload/", b"_heartbeat/", b"_fork/"
+UPLOADS, HEARTBEATS, FORKS, OPS = b"_upload/", b"_heartbeat/", b"_fork/", b"_op/"
 # values of WRITER_KEY: any node may be elected at once; no node may be elected yet
 NOBODY, GATE = b"", b"@starting"
 
@@ -225,7 +225,7 @@ def epoch_key(node: str) -> bytes:
 
 
 def ops_head(node: str) -> bytes:
-    return b"_op/" + node.encode() + b"/"
+    return OPS + node.encode() + b"/"
 
 
 def recall_key(node: str) -> bytes:

@@ -68,14 +68,18 @@ async def become_member(
 
 
 def _in_transactions(keys: Mapping[bytes, bytes]) -> Iterator[Txn]:
-    txn, count, size_bytes = Txn(), 0, 0
-    for key, value in keys.items():
-        if count == KEYS_AT_ONCE or (count and size_bytes + len(value) > BYTES_AT_ONCE):
-            yield txn
-            txn, count, size_bytes = Txn(), 0, 0
-        txn.put(key, value)
-        count, size_bytes = count + 1, size_bytes + len(key) + len(value)
-    yield txn
+    """Writes the slots of nodes apart: a node takes each key with the revision of one for its own change."""
+    for is_slot in (False, True):
+        txn, count, size_bytes = Txn(), 0, 0
+        for key, value in keys.items():
+            if key.startswith(PREFIX + schema.OPS) != is_slot:
+                continue
+            if count == KEYS_AT_ONCE or (count and size_bytes + len(value) > BYTES_AT_ONCE):
+                yield txn
+                txn, count, size_bytes = Txn(), 0, 0
+            txn.put(key, value)
+            count, size_bytes = count + 1, size_bytes + len(key) + len(value)
+        yield txn
 
 
 async def begin(state: StateDir, etcd: EtcdProcess, generation: Generation) -> Knowledge:

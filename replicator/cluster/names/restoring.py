@@ -177,6 +177,7 @@ class Restorer:
         """Trusts etcd again, although its revisions are lower than before."""
         self._etcd.seen_revision = 0
         self._etcd.trust()
+        self._metadata.transactions.forget_revisions()
         with self._index.transaction():
             self._cache.forget_revisions()
             self._cache.set_history(name)

@@ -160,6 +160,10 @@ class Transactions:
         changes, _ = await client.get_range(*below(self._ops))
         return any(kv.revision >= last for kv in changes)
 
+    def forget_revisions(self) -> None:
+        """Is called when etcd has another history. Until `claim`, the old revisions would look like a loss."""
+        self._slot_revisions = [0] * SLOTS
+
     async def require_claim(self) -> None:
         """Waits for `claim`. Raises Unavailable."""
         await until_answered(self.may_wait, self._await_claim)

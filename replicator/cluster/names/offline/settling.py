@@ -218,6 +218,9 @@ class Settler:
             record = replace(record, rdev=record.rdev & ~RIGHT_BIT)
         old = next(iter(before.values()), cache.name(kept[0]) if kept else None)
         names = cache.where(ino) or places
+        has_all_names = record is not None and (record.is_dir or record.links == len(places))
+        if has_all_names and not cache.has_changed(where) and set(names).isdisjoint(places):
+            names = places  # the row `where` is from before a rename that is being restored
         old_names = names
         if cache.has_changed(where):  # otherwise only attributes changed
             old_names = list(cache.before(where) or [*before, *kept])
