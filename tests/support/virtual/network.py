@@ -210,6 +210,10 @@ class EtcdServer:
         elif path == "/lease/revoke":
             self._revoke(lease)
         elif path == "/kv/compaction":
+            if int(body["revision"]) > self.model.revision:
+                raise etcd.EtcdError(
+                    "etcd rejected a request: mvcc: required revision is a future revision"
+                )
             self.model.compacted = int(body["revision"]) - 1
         return answer | {"header": {"revision": self.model.revision}}
 

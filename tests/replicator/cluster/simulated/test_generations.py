@@ -92,7 +92,10 @@ def interrupt(cluster, node, answers, for_s):
     answer, cluster.etcd.answer = cluster.etcd.answer, answer_and_cut
 
 
-@pytest.mark.parametrize("seed", range(12))
+LONG_SEEDS = [pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60)]
+
+
+@pytest.mark.parametrize("seed", [*range(4), *LONG_SEEDS])
 def test_nodes_keep_exactly_their_files(seed):
     rng = random.Random(seed)
 
