@@ -218,12 +218,12 @@ class Settler:
             record = replace(record, rdev=record.rdev & ~RIGHT_BIT)
         old = next(iter(before.values()), cache.name(kept[0]) if kept else None)
         names = cache.where(ino) or places
-        has_all_names = record is not None and (record.is_dir or record.links == len(places))
-        if has_all_names and not cache.has_changed(where) and set(names).isdisjoint(places):
-            names = places  # the row `where` is from before a rename that is being restored
         old_names = names
-        if cache.has_changed(where):  # otherwise only attributes changed
+        if cache.has_changed(where):
             old_names = list(cache.before(where) or [*before, *kept])
+        elif record is not None and len(places) == (1 if record.is_dir else record.links):
+            # These are all its names. If one is being restored, the row `where` may be older.
+            old_names, names = [*before, *kept], places
         return OfflineChange(old_names, old, names if record is not None else [], record)
 
     def _defer(self, ino: InodeNumber) -> None:

@@ -134,3 +134,22 @@ def test_nodes_keep_exactly_their_files(seed):
             assert (await client.get(HISTORY_KEY))[0] == history, "a node has restored all it knew"
 
     run(story, seed=seed, has_store=seed % 2 == 0)
+
+
+@pytest.mark.parametrize(("change", "names"), [("rename", ["c"]), ("link", ["b", "c"])])
+def test_a_follower_repeats_what_the_copy_has_missed_of_a_dead_node(change, names):
+    async def story(cluster):
+        follower = await cluster.add()
+        await cluster.elected()
+        writer = await cluster.add()
+        await follower.write("a", b"data")
+        await follower.rename("a", "b")
+        copy = Copy(cluster.etcd.model, is_spare=True)
+        await getattr(writer, change)("b", "c")
+        await cluster.sleep(5)
+        writer.power_off()
+        await copy.replace(cluster.etcd)
+        await cluster.sleep(60)
+        assert await tree_of(await cluster.add()) == dict.fromkeys(names, b"data")
+
+    run(story)
