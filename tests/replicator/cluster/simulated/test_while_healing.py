@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from fs.safety_times import HEALING_S
+from fs.types import Op
 from mount.node.cluster import names
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import ETCD
@@ -118,5 +119,31 @@ def test_a_machine_that_returns_does_not_disable_its_replacement(fault):
         for node in (old, new):
             warnings = str(node.parts.cluster.health.warnings())
             assert ("has replaced node b" in warnings) == (node is old)
+
+    run(story, has_store=True)
+
+
+def test_a_mkdir_whose_reply_was_lost_with_the_quorum_succeeds():
+    async def story(cluster):
+        def answer_and_cut(path, body):
+            result = answer(path, body)
+            keys = cluster.etcd.model.keys
+            if not is_cut.is_set() and any(key.endswith(b"/step_2") for key in keys):
+                c.cut(ETCD)
+                is_cut.set()
+            return result
+
+        async def fail():
+            await is_cut.wait()
+            await lose_quorum(cluster, [a, b], [c, d])
+
+        a, b, c, d = [await cluster.add() for _ in range(4)]
+        await c.makedirs("run")
+        run_ino = (await c.stat("run")).ino
+        is_cut, answer, cluster.etcd.answer = trio.Event(), cluster.etcd.answer, answer_and_cut
+        cluster.nursery.start_soon(fail)
+        mkdir = c._call(lambda: c._vfs.mkdir(run_ino, b"step_2", 0o755, Op(0, 0)))
+        assert await duration_s(mkdir) >= OUTAGE_S
+        assert await d.listdir("run") == ["step_2/"]
 
     run(story, has_store=True)
