@@ -24,8 +24,13 @@ RESTART_S, PATIENCE_S = 20, 40
 FAST_UPLOAD, UPLOAD_S = 0.002, 5
 
 
-def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False, rules="amazon"):
-    """Returns a judgement for each place in which a restarted job could look. *is_one_unit*: as under `run`."""
+def simulate(
+    script, loss, nodes=None, *, is_traced=False, is_one_unit=False, rules="amazon", **options
+):
+    """Returns a judgement for each place in which a restarted job could look. *is_one_unit*: as under `run`.
+
+    With the option *seed*, the same job meets another order of events.
+    """
     nodes = nodes or (3 if loss == "one" else 1)
     done = len(script.calls) if loss == "nothing" else script.stop
     of_bucket = set()
@@ -34,7 +39,9 @@ def simulate(script, loss, nodes=None, *, is_traced=False, is_one_unit=False, ru
         cluster.store.is_like_ceph = rules == "ceph"
         return await Play(cluster, script, of_bucket).run(loss, nodes, done, is_one_unit)
 
-    views = run_script(story, script, nodes, is_traced=is_traced, has_weather=rules == "amazon")
+    views = run_script(
+        story, script, nodes, is_traced=is_traced, has_weather=rules == "amazon", **options
+    )
     oracle = StateOracle(script)
     judged = {
         place: oracle.judge(oracle.identify(found), done, has_lost_files=loss != "job")
@@ -75,7 +82,7 @@ def passing_faults(script, nodes=None, *, is_one_unit=False):
 def run_script(story, script, nodes, **options):
     rules = [rule] if (rule := script.habits.rule()) else []
     options |= {"cluster": ""} if nodes == 1 else {}
-    return run(story, seed=script.seed, has_store=True, rules=rules, **options)
+    return run(story, has_store=True, rules=rules, **{"seed": script.seed} | options)
 
 
 class Play:

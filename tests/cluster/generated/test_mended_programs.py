@@ -21,4 +21,6 @@ KNOWN = {"a result whose predecessor was deleted": pytest.mark.xfail(strict=True
 @pytest.mark.parametrize("name", [pytest.param(one, marks=KNOWN.get(one, ())) for one in CASES])
 def test_the_next_job_finds_all_synced_bytes(name):
     seed, lose, place = CASES[name]
-    assert place not in faults_among(simulate(Program(seed), Circumstances.of(seed, lose=lose)))
+    site = Circumstances.of(seed, lose=lose)
+    for order in range(200) if name in KNOWN else [seed]:
+        assert place not in faults_among(simulate(Program(seed), site, order=order))

@@ -90,8 +90,13 @@ def test_a_job_of_a_sweep_resumes_although_no_quiet_cut_has_a_save(monkeypatch):
         return choice
 
     monkeypatch.setattr(Cuts, "choose", observed)
-    found = simulate(script, "all", is_one_unit=True)
-    assert (found["store"].loads, found["new mount"].loads) == (ERROR, 3)
+    for seed in range(100):  # in about one order of events out of six, the loss follows such a cut
+        quiet.clear()
+        found = simulate(script, "all", is_one_unit=True, seed=seed)
+        assert found["new mount"].loads == 3
+        if found["store"].loads != 3:
+            break
+    assert found["store"].loads == ERROR
     assert "config.yaml" in quiet
     assert not {path for save in (1, 2, 3) for path in script.habits.files(save)} & {*quiet}
 

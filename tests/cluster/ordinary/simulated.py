@@ -61,8 +61,9 @@ class Circumstances(NamedTuple):
         return chosen._replace(nodes=3) if chosen.lose == "one" else chosen
 
 
-def simulate(program, site, *, is_traced=False):
-    """Returns the violations, by the place in which the restarted program looks."""
+def simulate(program, site, *, is_traced=False, order=None):
+    """Returns the violations, by the place in which the restarted program looks. *order*: the seed of the events."""
+    seed = program.seed if order is None else order
 
     async def story(cluster):
         play = _ProgramPlay(cluster, program, site, Path(top))
@@ -71,9 +72,7 @@ def simulate(program, site, *, is_traced=False):
 
     alone = {"cluster": ""} if site.nodes == 1 else {}
     with tempfile.TemporaryDirectory(dir="/dev/shm") as top:
-        return run(
-            story, seed=program.seed, has_store=True, is_traced=is_traced, has_weather=True, **alone
-        )
+        return run(story, seed=seed, has_store=True, is_traced=is_traced, has_weather=True, **alone)
 
 
 class _ProgramPlay:
