@@ -218,6 +218,9 @@ class Keeping:
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
         since_s = trio.current_time()
+        with trio.move_on_at(since_s + LOOK_S - waited_s):  # the keeper must hear of a death first
+            while cluster.replicas.marks.withholds_endings and not cluster.catalog.is_offline:  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
         if cluster.names.heals:
             if not await self._has_etcd(cluster):
                 await self._await_healing(cluster, directory, waited_s)

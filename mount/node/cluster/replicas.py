@@ -281,7 +281,9 @@ class ClusterReplicas:
     ) -> None:
         settings, node, locations = core.settings, access.identity.node, self.locations
         metadata, membership, peers = names.metadata, names.membership, names.peers
-        self.marks = OpenMarks(access.etcd, core.own_files, membership)
+        self.marks = OpenMarks(
+            access.etcd, core.own_files, membership, lambda: bool(metadata.settled_ns)
+        )
         self.job_failures = JobFailures(core)
         self.probes = Probes(access.etcd, membership, access.identity.number, self.job_failures)
         probe_s = min(PROBE_S, settings.lease_s / 2)

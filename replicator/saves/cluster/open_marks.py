@@ -4,11 +4,12 @@ its writers have ended.
 Invariants:
 - open(2) does not wait for a mark. To other nodes, a mark that is late looks like an open that is late.
 - A node sends one request, at most every POLL_S. A file that is closed sooner costs nothing.
+- An ending follows the files of its writers. The keeper would otherwise recover a save without its torn file.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import trio
 
@@ -25,9 +26,15 @@ MAX_BACKLOG = 1000  # rows of the journal that wait for a transaction
 
 
 class OpenMarks:
-    """The marks of the files in *own*. With a new lease in *membership*, this node's keys may be gone."""
+    """The marks of the files in *own*. With a new lease in *membership*, this node's keys may be gone.
 
-    def __init__(self, etcd: Etcd, own: OwnFiles, membership: Membership) -> None:
+    *is_settled*: whether etcd has what this node has changed alone, and what an earlier mount has left.
+    """
+
+    def __init__(
+        self, etcd: Etcd, own: OwnFiles, membership: Membership, is_settled: Callable[[], bool]
+    ) -> None:
+        self._is_settled = is_settled
         self._etcd = etcd
         self._own = own
         self._membership = membership
@@ -35,13 +42,19 @@ class OpenMarks:
         self._journal_lease = 0
         self._publishing = trio.Lock()
 
+    @property
+    def withholds_endings(self) -> bool:
+        published, _ = self._published.get(ENDED, ((), 0))
+        return not self._is_settled() and self._own.endings != published
+
     async def run(self) -> None:
         before: set[OpenWriter] = set()
         while True:
             writers = set(self._own.writers())
             marks, before = sorted(writers & before)[:MAX_MARKS], writers
             try:
-                await self._publish(marks)
+                if not self.withholds_endings:
+                    await self._publish(marks)
             except EtcdError:
                 await trio.sleep(RETRY_S)
             await trio.sleep(POLL_S * (1 + len(marks) // CHEAP_MARKS))

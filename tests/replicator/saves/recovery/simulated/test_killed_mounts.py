@@ -1,10 +1,13 @@
 """The supervisor dies, and the next mount finds the arena before any node is missed. On the virtual clock."""
 
 import pytest
+import trio
 
+from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
 from tests.replicator.saves.recovery.simulated.test_evidence import ALONE, META, PAIR, PLACES, RANKS
+from tests.replicator.saves.recovery.simulated.test_first_looks import look
 from tests.replicator.saves.recovery.simulated.test_last_saves import second_node
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
@@ -63,6 +66,27 @@ def test_a_save_that_has_lost_its_mount_is_undone(name, place):
 
     is_alone = place == "alone"
     run(story, **(ALONE if is_alone else {"has_store": True}))
+
+
+def test_the_keeper_learns_of_a_death_after_its_torn_file(monkeypatch):
+    async def story(cluster):
+        async def publish_late(metadata):
+            await trio.sleep(1)
+            await publish(metadata)
+
+        job = Story(cluster, node := await second_node(cluster))
+        await job.play(STORIES["a torn file"][0])
+        publish = ClusterMetadata._publish_leftovers
+        monkeypatch.setattr(ClusterMetadata, "_publish_leftovers", publish_late)
+        node.kill()
+        await cluster.sleep(2)
+        await node.mount()
+        await look(cluster, node)
+        assert await tree_of(node) == job.wanted
+        await cluster.sleep(20)
+        assert await tree_of(node) == job.wanted
+
+    run(story, has_store=True)
 
 
 @PLACES
