@@ -13,6 +13,7 @@ import pytest
 
 from fs.fuse.exit_status import read_proc
 from mount.system.run_dir import RunDir
+from replicator.cluster.names.name_reader import CACHE_S
 from tests.cluster.simulation.pauses import call_bare, contents, script_of
 from tests.mount.run.test_cluster import with_etcd
 from tests.support import harness
@@ -31,12 +32,19 @@ def meet(number):
     while not all((shared / name).exists() for name in names + ["go"] * (number == paused_phase)):
         time.sleep(0.01)
 
+cached_until_s = 0
 for number, phase in enumerate(phases):
     meet(number)
     for call, result in phase[rank]:
         with open(top / "data/lock" if call[0] == "count" else shared / f"at-0-{{rank}}") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            assert call_bare(top, *call) == result, (number, call[:2])
+            left_s, found = cached_until_s - time.monotonic(), call_bare(top, *call)
+            if call[0] == "list":
+                cached_until_s = time.monotonic() + {CACHE_S}
+            elif call[0] == "size" and found != result and left_s > 0:  # stat() right after a listing may be old
+                time.sleep(left_s)
+                found = call_bare(top, *call)
+            assert found == result, (number, call[:2], str(found)[:200])
 meet(len(phases))
 """
 PARTS = "store", "etcd", "worker", "node"
