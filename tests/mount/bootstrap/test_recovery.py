@@ -63,7 +63,11 @@ def test_a_member_with_other_data_gets_no_vote(member, monkeypatch):
         with monkeypatch.context() as patch:
             start = b.etcd._start
             patch.setattr(recovery.RaftLog, "commit", lambda log: None)
-            patch.setattr(b.etcd, "_start", lambda *given: start(*given, "--snapshot-count=9999"))
+            patch.setattr(
+                b.etcd,
+                "_start",
+                lambda *given, **named: start(*given, "--snapshot-count=9999", **named),
+            )
             await recovery.recover(b.state, b.etcd)
         if not (await b.roster.status(b.address))["version"].startswith("3.4."):
             pytest.skip("this etcd may keep its log")
