@@ -68,7 +68,10 @@ async def become_member(
 
 
 def _in_transactions(keys: Mapping[bytes, bytes]) -> Iterator[Txn]:
-    """Writes the slots of nodes apart: a node takes each key with the revision of one for its own change."""
+    """Yields the transactions that write *keys*.
+
+    The slots of nodes get their own, because a node regards each key with the revision of its slot as its own change.
+    """
     for is_slot in (False, True):
         txn, count, size_bytes = Txn(), 0, 0
         for key, value in keys.items():

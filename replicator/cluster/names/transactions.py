@@ -161,7 +161,7 @@ class Transactions:
         return any(kv.revision >= last for kv in changes)
 
     def forget_revisions(self) -> None:
-        """Is called when etcd has another history. Until `claim`, the old revisions would look like a loss."""
+        """Forgets the revisions of the slots. In another history of etcd, they would look like lost changes."""
         self._slot_revisions = [0] * SLOTS
 
     async def require_claim(self) -> None:

@@ -44,6 +44,7 @@ class OpenMarks:
 
     @property
     def withholds_endings(self) -> bool:
+        """Whether new endings wait until this node has settled. All marks wait with them."""
         published, _ = self._published.get(ENDED, ((), 0))
         return not self._is_settled() and self._own.endings != published
 
