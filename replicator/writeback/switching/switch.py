@@ -15,15 +15,25 @@ import contextlib
 import dataclasses
 import logging
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
+
+import trio
 
 from fs.checkpoints.kinds import SMALL_BYTES
 from fs.checkpoints.records import replace, series_id
 from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.policy.series import UploadDecision
-from fs.storage.base import HIDDEN, SPARE, Move, PlainDirectory, StoreError, as_directory
+from fs.storage.base import (
+    HIDDEN,
+    SPARE,
+    Move,
+    PlainDirectory,
+    StoreError,
+    as_directory,
+    is_silence,
+)
 from fs.storage.checksums import Digests
 from fs.storage.directory.directories import STAGING, is_staged
 from fs.storage.directory.renames import Origins
@@ -51,7 +61,7 @@ from replicator.writeback.switching.moves import JobRenames, MovePlanner, moved_
 from replicator.writeback.switching.objects import ObjectChanges
 from replicator.writeback.switching.spare_copies import SpareCopies
 from replicator.writeback.switching.switch_order import SwitchStep, order_steps, shards_of
-from replicator.writeback.transfer.object_writer import MovedObject, ObjectWriter
+from replicator.writeback.transfer.object_writer import PERMISSION_POLL_S, MovedObject, ObjectWriter
 from replicator.writeback.transfer.remains import Remains
 
 log = logging.getLogger("ckptfs.upload")
@@ -150,8 +160,10 @@ class Switch:
     async def _end(self) -> None:
         try:  # after a cancellation, the next publisher removes it
             if self._written is not None:
-                store = self.transfer.store
-                await self._call(partial(remove_intent, store, self._key, self._written))
+                await run_in_thread(remove_intent, self.transfer.store, self._key, self._written)
+        except StoreError as error:
+            log.info("cannot remove the intent of an upload: %s", error)
+            self.remains.has_intents = True
         finally:
             self.remains.running.discard(self._key)
 
@@ -164,22 +176,25 @@ class Switch:
         for step in steps:
             await (self.changes.publish(step) if isinstance(step, Plan) else self._move(step))
 
-    async def _call(self, request: Callable[[], None]) -> bool:
-        """Sends a request about the intent once. A store that fails it still gets the files."""
-        try:
-            await run_in_thread(request)
-        except StoreError as error:
-            log.info("cannot record the intent of an upload: %s", error)
-            self.remains.has_intents = True
-            return False
-        return True
-
     async def _write(self, intent: Intent) -> bool:
-        if not self.transfer.may_commit():
-            return False
-        self._written, store = intent, self.transfer.store
-        mode = 0o600 if as_directory(store) else 0
-        return await self._call(partial(write_record, store, self._key, intent, mode))
+        """Writes the intent as patiently as the files. A store that answers with an error still gets those."""
+        store = self.transfer.store
+
+        def write() -> bool:
+            try:
+                write_record(store, self._key, intent, 0o600 if as_directory(store) else 0)
+            except StoreError as error:
+                self.remains.has_intents = True
+                if is_silence(error):
+                    raise
+                log.info("cannot record the intent of an upload: %s", error)
+                return False
+            return True
+
+        while not self.transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
+            await trio.sleep(PERMISSION_POLL_S)
+        self._written = intent
+        return await self.transfer.caller.call(self._key, "writing", write)
 
     # replicator.writeback.switching.moves.StoreFacts
 

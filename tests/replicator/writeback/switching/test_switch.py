@@ -12,11 +12,12 @@ import trio
 
 from fs.checkpoints.records import replace
 from fs.checkpoints.saves import SaveHistory
-from fs.storage.base import HIDDEN, OWNER_KEY, Move, StoreError
+from fs.storage.base import HIDDEN, OWNER_KEY, Move, StoreError, StoreRefused
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, finish_intents
 from fs.storage.manifests import ListedFile, Manifest, manifest_key, spare_key, write_record
+from replicator.writeback.switching import switch
 from tests.support.nodes.durable_node import DurableNode, run
 from tests.support.nodes.memory_store import MemoryStore
 
@@ -147,6 +148,41 @@ def test_the_next_owner_finds_one_cut(tmp_path, name, kind):
             break
     is_one_request = name in ("a swap", "a chain") and kind != "bucket"  # see test_killed_switch.py
     assert is_after and bool(finished) != is_one_request
+
+
+@pytest.mark.parametrize("trouble", ["SlowDown", "no lease", "AccessDenied"])
+def test_only_a_refusal_lets_names_change_without_their_intent(tmp_path, monkeypatch, trouble):
+    errors = {"SlowDown": StoreError, "AccessDenied": StoreRefused}
+    failures, write = itertools.count(), switch.write_record
+
+    def write_badly(*arguments):
+        if trouble == "AccessDenied" or (trouble in errors and next(failures) < 2):
+            raise errors[trouble](trouble)
+        write(*arguments)
+
+    async def story(node, mortal):
+        async def prepare_slowly(self, plan):
+            steps = await prepare(self, plan)
+            back_s = trio.current_time() + 0.3 * (trouble == "no lease")
+            monkeypatch.setattr(node.transfer, "may_commit", lambda: trio.current_time() >= back_s)
+            return steps
+
+        await play(node, "a.pt b.pt", files := {})
+        async with node.running():
+            await node.drained()
+        await play(node, "a.pt b.pt", files)
+        mortal.calls, prepare = [], switch.Switch._prepare
+        monkeypatch.setattr(switch, "write_record", write_badly)
+        monkeypatch.setattr(switch.Switch, "_prepare", prepare_slowly)
+        async with node.running():
+            await node.drained()
+        return files
+
+    mortal, files = with_job(tmp_path, "bucket", story)
+    changed = (call[-1 if call[0] == "copy" else 1] for call in mortal.calls if call[0] in CHANGES)
+    first = next(key for key in changed if key in files or key.startswith(INTENTS))
+    assert first.startswith(INTENTS) == (trouble != "AccessDenied"), mortal.calls
+    assert files_of(mortal.store) == files
 
 
 def interrupted(tmp_path):
