@@ -33,6 +33,7 @@ from mount.node.reports.unreplicated import (
 )
 from mount.node.reports.unsaved import open_only_here
 from mount.protocol.answers import MAX_LISTED, Notice, StoreProgress, UnsavedReport, WaitAnswer
+from mount.protocol.errors import NoSuchFile
 from mount.protocol.requests import WaitRequest
 from replicator.cluster.names.versions import arena_of
 
@@ -157,7 +158,13 @@ async def _until_durable(node: Node, request: WaitRequest, job: Job) -> WaitAnsw
         part = msgspec.structs.replace(request, timeout_s=min(left_s, ASK_AGAIN_S))
         was_unsent = len(cache) > 0
         was_lost = node.cluster.names.membership.has_lapsed(REJOIN_S)
-        answer = await node.coordinator.require(part, left_s)
+        try:
+            answer = await node.coordinator.require(part, left_s)
+        except NoSuchFile:
+            if not was_unsent:
+                raise
+            await walk(node.vfs, request.path)
+            answer = WaitAnswer()  # the name is one of the unsent changes
         request, answer.confirmed = msgspec.structs.replace(request, confirmed=answer.confirmed), ""
         if writing := open_only_here(node, key_of(request.path)):
             answer.unsaved[:0] = writing

@@ -28,6 +28,7 @@ from tests.cluster.replication.test_copies import (
     state,
     wait_replicated,
 )
+from tests.cluster.uploads.test_durable import leader_of, wait_durable
 from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.waiting import DEADLINE_S, NEVER_S, wait_until
@@ -55,8 +56,16 @@ def settings() -> str:
 
 
 @pytest.fixture
+def has_store() -> bool:
+    """Whether the nodes upload to the directory `store`, unless a test has a parameter with this name."""
+    return False
+
+
+@pytest.fixture
 def site(
     settings: str,
+    has_store: bool,
+    store: Path,
     tmp_path: Path,
     make_cluster: Callable[[EtcdCluster], NodeMaker],
     _nothing_left: None,
@@ -73,6 +82,7 @@ def site(
         try:
             nodes = make_cluster(etcd)
             nodes.secure(certificates, "abc")
+            nodes.options = ("--durable", str(store)) if has_store else ()
             nodes.settings = f"read_timeout_s = {NEVER_S}\n{settings}"
             mounts = {
                 name: nodes.add(name, namespace_file=network.namespace_file(name)) for name in "abc"
@@ -151,6 +161,22 @@ def test_node_cut_off_from_etcd_publishes_its_files_later(site: Site) -> None:
     assert (site.path("b") / "f").read_bytes() == b"while cut off"
     wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", "etcd is reachable")
     site.nodes.agree()
+
+
+@pytest.mark.parametrize("has_store", [True])
+def test_wait_knows_a_file_whose_name_is_not_in_etcd_yet(site: Site, store: Path) -> None:
+    name = next(name for name in "abc" if name != leader_of(site.mounts["a"]))
+    mount, path = site.mounts[name], site.path(name) / "f"
+    site.net.block(name, "hub")
+    path.write_bytes(b"while cut off")
+    early = mount.cli("wait", str(path), "--timeout", "1s", check=False)
+    assert early.returncode and "no such file" not in early.stderr, early.stderr
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(wait_durable, mount, path)
+        assert "no such file" in mount.cli("wait", f"{path}.typo", check=False).stderr
+        site.net.unblock(name, "hub")
+        waiting.result()
+    assert (store / "f").read_bytes() == b"while cut off"
 
 
 def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:
