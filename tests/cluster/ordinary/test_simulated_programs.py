@@ -36,7 +36,8 @@ def case(seed):
 
 @pytest.mark.parametrize("seed", list(map(case, sorted(SEEDS))))
 def test_synced_bytes_survive_with_any_later_change(seed):
-    assert not faults_among(simulate(Program(seed), Circumstances.of(seed)))
+    for order in range(10) if seed in FAULTS else [seed]:  # a fault need not show in every order
+        assert not faults_among(simulate(Program(seed), Circumstances.of(seed), order=order))
 
 
 @pytest.mark.long
