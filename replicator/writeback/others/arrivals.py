@@ -177,6 +177,9 @@ class Arrivals:
         if marker and not await self.follow(marker.key, marker, is_needed=True):
             return False
         for step in (*prefixes_above(key), key):
+            # A directory that is being added has its record before its name, like a deleted one.
+            while step in self._publisher.claimed and self._transfer.paths.find(step) is None:
+                await self._publisher.claimed[step].wait()
             if self.is_missed(key) and not await self._add_name(step):
                 # Only its metadata have shown that an empty object stands for a directory.
                 is_empty_file = not size and step == key and not key.endswith("/")

@@ -11,6 +11,7 @@ from fs.fuse.request_stats import RequestStats
 from fs.storage.base import HIDDEN, MANIFESTS, StoreRefused
 from fs.types import ROOT_INO
 from mount.node.others.store_looks import WAIT_S
+from replicator.writeback.others.store_watch import INTERVAL_S
 from tests.replicator.writeback.others.simulated.test_deleted_objects import (
     keys_in,
     lines_of,
@@ -361,6 +362,24 @@ def test_an_idle_mount_sends_few_requests(nodes):
         assert 6 <= await requests_in(cluster, 2 * MINUTE_S) / 2 <= 26  # versioning adds two
 
     play(story, nodes, LARGE)
+
+
+@pytest.mark.parametrize("seed", mostly_long(range(4), 0))
+def test_one_listing_brings_all_objects_of_new_directories(seed):
+    async def story(cluster, members):
+        await members[0].walk()
+        cluster.store.page_size = 1000
+        names = "-a", "-b", "-c", "/0", "/1", "/2"
+        added = [f"{n:02}{rest}" for n in range(40) for rest in names[n % 3 :]]
+        for key in added:
+            cluster.store.put(key, b"new", {})
+        with trio.fail_after(MINUTE_S):
+            while not await members[0].stat(added[0]):
+                await cluster.sleep(0.5)
+        await cluster.sleep(0.8 * INTERVAL_S)
+        assert [key for key in added if not await members[0].stat(key)] == []
+
+    play(story, 3, seed=seed)
 
 
 @MOUNTS
