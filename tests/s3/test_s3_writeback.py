@@ -218,15 +218,15 @@ def test_refusal_is_logged_and_keeps_the_data(
             await node.write("d/large", b"l" * (3 * MIB))
             troubles = node.transfer.caller.troubles
             with trio.fail_after(DEADLINE_S):
-                while not all(key in troubles and troubles[key].attempts > 1 for key in keys):  # noqa: ASYNC110 (there is no event to wait for)
+                while not all(key in troubles and troubles[key].attempts > 2 for key in keys):  # noqa: ASYNC110 (there is no event to wait for)
                     await trio.sleep(0.02)
             for key in keys:
                 assert troubles[key].permanent
                 assert code in troubles[key].reason
-                # refused calls are retried rarely
+                # refused calls are retried rarely, though an early upload can begin beside a round
                 first, *later = (seen for seen in proxy.requests if seen.key.endswith(f"/{key}"))
-                again = next(seen for seen in later if seen.operation == first.operation)
-                assert again.at_s - first.at_s >= 1
+                again = [seen for seen in later if seen.operation == first.operation]
+                assert again[1].at_s - first.at_s >= 1
             rule.remove()
             await finished(node, bucket)
         node.close()

@@ -41,7 +41,7 @@ def make_store(kind: str, directory: Path) -> ObjectStore:
     return store
 
 
-def run_history(seed: int, kind: str) -> Counter[str]:
+def run_history(seed: int, kind: str, series_order: int = 0) -> Counter[str]:
     """Runs the history of a seed. Returns its counters."""
     rng = random.Random(seed)
     persist = rng.choice(["always"] * 5 + ["latest", "every 2nd", "every 2s"])
@@ -56,6 +56,7 @@ def run_history(seed: int, kind: str) -> Counter[str]:
             failures=rng.choice([0, 0, 0.02, 0.2]),
             crashes=rng.choice([0, 0, 0.01, 0.05]),
         )
+        history.simulation.series_order.seed(series_order)
         bases = rng.sample(["", "run-a", "run-b", "team/run-c"], rng.randint(1, 3))
         jobs = [functools.partial(rng.choice(JOBS), history, base) for base in bases]
         if rng.random() < 0.3:
@@ -79,6 +80,17 @@ def test_a_reader_sees_complete_checkpoints() -> None:
         text=True,
     )
     assert not done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    reason="the shards of a replaced target are let go while its marker is being uploaded",
+    strict=True,
+    raises=AssertionError,
+)
+def test_a_marker_that_arrives_after_a_crash_leaves_before_its_shards() -> None:
+    for series_order in range(100):  # about one in ten shows the fault
+        run_history(1, "memory", series_order)
 
 
 async def _train(history: History, keep: int, lags: list[int]) -> None:

@@ -27,6 +27,7 @@ import replicator.tree
 import replicator.writeback.context
 import replicator.writeback.planning.differences
 from fs.cache.arena import Arena
+from replicator.saves.book import KeptSeries
 
 START_NS = 2_000_000_000 * 10**9
 _ENTRY_S = 1e-4  # simulated CPU time between two calls of perf_counter
@@ -37,6 +38,7 @@ class Simulation:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
+        self.series_order = random.Random(0)  # in sets, where their addresses would decide it
         self.travel: Callable[[object], Awaitable[None]] = self._travel_nowhere
         self._cpu_s = 0.0
         self._stamp_ns = 0
@@ -91,6 +93,9 @@ class Simulation:
 
     @contextlib.contextmanager
     def _installed(self) -> Iterator[None]:
+        def hash_of(series: KeptSeries) -> int:
+            return vars(series).setdefault("_hash", self.series_order.getrandbits(30))
+
         modules = (
             fs.storage.retry,
             fs.threads,
@@ -103,6 +108,7 @@ class Simulation:
                 stack.enter_context(mock.patch.object(module, "time", self))
             stack.enter_context(mock.patch.object(fs.storage.retry, "random", self))
             stack.enter_context(mock.patch.object(trio.to_thread, "run_sync", self.run_sync))
+            stack.enter_context(mock.patch.object(KeptSeries, "__hash__", hash_of))
             scheduler = trio._core._run
             stack.enter_context(
                 mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
