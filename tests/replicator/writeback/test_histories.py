@@ -29,6 +29,7 @@ from tests.support.tiers import by_tier
 
 REPOSITORY = Path(__file__).parents[3]
 INTERVAL_S = 1.0
+MODULE = "tests.replicator.writeback.test_histories"
 SEEDS = by_tier(6, 10)  # try thousands after a change of the publisher
 
 
@@ -69,16 +70,19 @@ def run_history(seed: int, kind: str, series_order: int = 0) -> Counter[str]:
     return history.counts
 
 
-@pytest.mark.slow
-def test_a_reader_sees_complete_checkpoints() -> None:
-    command = [sys.executable, "-m", "tests.replicator.writeback.test_histories", "0", str(SEEDS)]
-    done = subprocess.run(
-        command,
+def _run_python(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, *arguments],
         cwd=REPOSITORY,
         env=os.environ | {"PYTHONHASHSEED": "0"},
         capture_output=True,
         text=True,
     )
+
+
+@pytest.mark.slow
+def test_a_reader_sees_complete_checkpoints() -> None:
+    done = _run_python("-m", MODULE, "0", str(SEEDS))
     assert not done.returncode, done.stdout + done.stderr
 
 
@@ -89,8 +93,12 @@ def test_a_reader_sees_complete_checkpoints() -> None:
     raises=AssertionError,
 )
 def test_a_marker_that_arrives_after_a_crash_leaves_before_its_shards() -> None:
-    for series_order in range(100):  # about one in ten shows the fault
-        run_history(1, "memory", series_order)
+    # About one order in ten shows the fault.
+    code = f"import {MODULE} as m\nfor order in range(100): m.run_history(1, 'memory', order)"
+    done = _run_python("-c", code)
+    if done.returncode and ".metadata names files that never existed" not in done.stderr:
+        raise RuntimeError(done.stderr)
+    assert not done.returncode
 
 
 async def _train(history: History, keep: int, lags: list[int]) -> None:
