@@ -629,7 +629,7 @@ class SeriesBook:
         """The directories of a series were removed. *has_objects*: a store may retain some of its objects."""
         notes, lessons, homes = self.notes, self.grouping.lessons, record.homes
         notes.joined = {part: whole for part, whole in notes.joined.items() if whole != record.name}
-        # Another series there may still spare objects, which would pass to a new series without the lesson.
+        # Without the lesson, the objects that another series there still spares would start a new series.
         others = (one.record for one in self.series.values() if one.record.name != record.name)
         left = set(homes).difference(*(other.homes for other in others))
         notes.rewritten = [each for each in notes.rewritten if directory_of(each) not in left]

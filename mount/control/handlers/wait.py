@@ -164,7 +164,7 @@ async def _until_durable(node: Node, request: WaitRequest, job: Job) -> WaitAnsw
             if not was_unsent:
                 raise
             await walk(node.vfs, request.path)
-            answer = WaitAnswer()  # the name is one of the unsent changes
+            answer = WaitAnswer()  # `is_unsent` below turns it into an unconfirmed one
         request, answer.confirmed = msgspec.structs.replace(request, confirmed=answer.confirmed), ""
         if writing := open_only_here(node, key_of(request.path)):
             answer.unsaved[:0] = writing

@@ -177,7 +177,7 @@ class Switch:
             await (self.changes.publish(step) if isinstance(step, Plan) else self._move(step))
 
     async def _write(self, intent: Intent) -> bool:
-        """Writes the intent as patiently as the files. A store that answers with an error still gets those."""
+        """Writes the intent, and retries while the store is silent or busy. Returns False after any other error."""
         store = self.transfer.store
 
         def write() -> bool:
