@@ -14,7 +14,7 @@ from mount import VERSION
 from tests.support.harness import REPO_ROOT, session_base
 
 PACKAGES = ("fs", "mount", "replicator")
-RELEASE_0_5, RELEASE_0_7, PREVIOUS = "45acb91", "9290999", "964da90"
+RELEASE_0_5, RELEASE_0_7, PREVIOUS = "45acb91", "9290999", "218d8e6"
 # None: this checkout
 VERSIONS = {
     "ffa58dc": "0.1.0",
@@ -24,7 +24,8 @@ VERSIONS = {
     RELEASE_0_5: "0.5.0",
     "f8ffdca": "0.6.0",
     RELEASE_0_7: "0.7.0",
-    PREVIOUS: "0.8.0",
+    "964da90": "0.8.0",
+    PREVIOUS: "0.9.0",
     None: VERSION,
 }
 NO_HISTORY = "needs the git history"  # the only reason to skip a test in CI
