@@ -7,7 +7,7 @@
 repo=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 daemon_venv=${QUICKSTART_DAEMON_VENV:-$repo/.venv-quickstart}
 train_venv=${QUICKSTART_TRAIN_VENV:-$repo/.venv-train}
-torch='torch==2.13.0'
+torch='torch==2.16.0'
 
 say() { printf '\n== %s\n' "$*"; }
 die() { printf '%s: %s\n' "$(basename "$0" .sh)" "$*" >&2; exit 1; }

@@ -8,7 +8,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from fs.errors import CkptfsError
 from fs.storage.aliases import AliasedStore
@@ -164,10 +164,9 @@ class StoreTrial:
 def check_store(settings: Settings) -> list[DoctorFinding]:
     """Checks the object store of *settings* with the credentials of this process."""
     findings: list[DoctorFinding] = []
+    options: dict[str, Any] = settings.s3 | {"read_timeout_s": TIMEOUT_S}
     try:
-        store = open_store(
-            settings.durable, S3Options(**(settings.s3 | {"read_timeout_s": TIMEOUT_S}))
-        )
+        store = open_store(settings.durable, S3Options(**options))
         trial = StoreTrial(store.bucket if isinstance(store, AliasedStore) else store)
         findings = trial.findings
         trial.run(read_only=settings.read_only)

@@ -61,7 +61,7 @@ class ConditionalRequests:
         checks = {"put_object": self.checks_absence, COMPLETE: self.checks_completions}
         if expect != ABSENT or first or not checks.get(operation):
             self.require(key, expect)
-        forms = [{"IfMatch": f'"{expect}"'}, {"IfMatch": expect}, {}]
+        forms: list[dict[str, Any]] = [{"IfMatch": f'"{expect}"'}, {"IfMatch": expect}, {}]
         if expect == ABSENT:
             forms = [{"IfNoneMatch": "*"}, {}]
         for number, form in enumerate(forms[first:], first):
