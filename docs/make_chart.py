@@ -1,7 +1,5 @@
 """Draws the picture of the first table of docs/benchmarks.md: `python -m docs.make_chart`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.benchmarks.job_costs import measures

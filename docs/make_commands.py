@@ -1,7 +1,5 @@
 """Generates docs/commands.md from the command-line interface: `python docs/make_commands.py`."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

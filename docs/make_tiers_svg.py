@@ -1,7 +1,5 @@
 """Generates docs/tiers.svg: `python docs/make_tiers_svg.py`. Standard library only."""
 
-from __future__ import annotations
-
 from html import escape
 from pathlib import Path
 

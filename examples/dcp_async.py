@@ -7,8 +7,6 @@ Each rank writes its own part in the background, while training continues. The e
 torchrun, call `run_rank` in each rank.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

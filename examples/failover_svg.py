@@ -7,8 +7,6 @@ The animation shows the real text and timing, but pauses are at most two seconds
 times, which belong to docs/benchmarks.md. Standard library only.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

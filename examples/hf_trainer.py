@@ -6,8 +6,6 @@
 The model is tiny and has random weights, so nothing is downloaded. Only `output_dir` refers to the ckptfs mount.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

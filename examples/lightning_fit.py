@@ -6,8 +6,6 @@
 Only `dirpath` refers to the ckptfs mount.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

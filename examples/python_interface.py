@@ -6,8 +6,6 @@
 Needs a mount with --durable. Run it twice to see it resume.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

@@ -7,8 +7,6 @@ This example does not use Ray. It writes the same files as Ray's workers if `Run
 that all nodes share. The mounts of a ckptfs cluster are such a directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -6,8 +6,6 @@
 `ckptfs verify --from durable` and `ckptfs latest` read the index, and notice if a shard is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -9,8 +9,6 @@ training. The *goodput* is the share of the time that is spent on training. Befo
 script touches free memory: a virtual machine may otherwise have to get it from its host during the save.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Functions that the examples share. Your training code does not need them."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -6,8 +6,6 @@
 The code that saves and loads is the same for every filesystem.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -13,8 +13,6 @@ checkpoint that cannot be loaded.
 The code is the same for every filesystem.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

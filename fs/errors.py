@@ -1,7 +1,5 @@
 """Exceptions. An FsError carries the errno that the application sees; any other exception is a bug."""
 
-from __future__ import annotations
-
 import errno
 import os
 

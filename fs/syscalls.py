@@ -4,8 +4,6 @@ A Python that was built for an old libc, as conda's are, has neither os.memfd_cr
 functions here call the libc of the machine, on every Python.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import ctypes

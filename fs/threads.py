@@ -4,8 +4,6 @@ Invariant: when another program has used up the process limit (a cgroup's pids.m
 but the worker never stops.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import logging

@@ -9,8 +9,6 @@ taken over, therefore knows the inode and the open mode without a table:
 Inode numbers therefore stay below 2**61.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple

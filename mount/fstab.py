@@ -5,8 +5,6 @@ An option such as "s3_region=R" becomes an option of that command, "--s3-region 
 Invariant: each option takes effect, or a message names it.
 """
 
-from __future__ import annotations
-
 import getopt
 import re
 import sys

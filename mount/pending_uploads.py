@@ -5,8 +5,6 @@ Invariants:
 - Writes that were not recorded, because the mount was killed, count as pending too.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import stat

@@ -9,8 +9,6 @@ Invariants:
 - A pause delays only the start of a part. Small files, and parts that have begun, continue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator

@@ -10,8 +10,6 @@ Invariants:
 - Transfers that have begun continue. Small files and readers do not wait (replicator.replicas.peer_server).
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

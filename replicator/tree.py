@@ -5,8 +5,6 @@ Invariants:
 - A checkpoint that moves aside keeps its path, and each directory above it keeps its mode and owner.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

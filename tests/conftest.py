@@ -10,8 +10,6 @@ A traceback in the log of a daemon fails the test, unless it matches the marker 
 A failed test leaves its evidence in build/failures (tests.support.evidence).
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

@@ -10,8 +10,6 @@ Invariants:
 - `bin` has only ckptfs, so it does not hide the Python of a job if it is in PATH.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -4,8 +4,6 @@ Each rank saves its part with torch.distributed.checkpoint, which writes the fil
 contains `.metadata` is complete.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -3,8 +3,6 @@
 python examples/deploy/make_manifests.py
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import runpy

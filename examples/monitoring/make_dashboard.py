@@ -3,8 +3,6 @@
 Import the file in Grafana (Dashboards, New, Import), and choose the Prometheus data source that scrapes ckptfs.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 python examples/monitoring/make_kubernetes.py
 """
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Invariant: files that the policy does not want in memory are evicted first, then
 those that the policy wants to keep. Pinned files are never evicted.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from typing import NamedTuple

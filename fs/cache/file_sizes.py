@@ -11,8 +11,6 @@ Invariants:
 - The most recent shapes are stored in the index, for the next worker. Losing them costs only speed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

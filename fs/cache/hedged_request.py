@@ -8,8 +8,6 @@ Invariants:
 - A call that has lost keeps its thread until its own time limit, but no slot. So it delays no later request.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection

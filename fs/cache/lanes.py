@@ -1,7 +1,5 @@
 """Records which files are written in the plain lane, and why, and what the direct lane does beside it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Literal, TypedDict

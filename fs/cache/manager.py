@@ -1,7 +1,5 @@
 """Combines fetcher, eviction and admission for one node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 import trio

@@ -1,7 +1,5 @@
 """Settings of the cache, and its interface to the rest of the node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import NamedTuple
 

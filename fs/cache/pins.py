@@ -16,8 +16,6 @@ Invariants:
 - A pin only reads. A program may have mapped the same contents, also after their deletion (fs.cache.arena).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -12,8 +12,6 @@ Invariants:
   count only after `sync`. If that fails, `sums/FILE` says so until the file is deleted, and `open` refuses the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -9,8 +9,6 @@ Invariants:
 - A failure is only logged: the job then reads the file as usual.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence

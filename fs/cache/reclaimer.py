@@ -12,8 +12,6 @@ Invariants:
 - Without a running task or a thread, the caller frees the memory itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -12,8 +12,6 @@ Invariants:
   which object holds the version, and accepts only data with the recorded ETag.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import errno

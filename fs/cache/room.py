@@ -6,8 +6,6 @@ Invariants:
 - The result depends only on what other programs use, so a write or an eviction does not change it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
 

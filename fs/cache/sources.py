@@ -1,7 +1,5 @@
 """Remembers where the last downloads have come from, for `ckptfs report`, and what they have delivered."""
 
-from __future__ import annotations
-
 from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.types import Source
 

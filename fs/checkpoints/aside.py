@@ -3,8 +3,6 @@
 .ckptfs-aside/2026-01-31T12.00.00.123456Z-recovery/<the path that the checkpoint had>
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from fs.checkpoints.names import ASIDE

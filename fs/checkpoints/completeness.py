@@ -1,7 +1,5 @@
 """Evidence from names and sizes that a save is finished or not. Pure. fs.checkpoints.formats examines contents."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Asks the judge about a save, and adds the proof that only its predecessor gives. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Mapping
 

@@ -18,8 +18,6 @@ Checks by format:
   1 MiB, all opcodes are parsed.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

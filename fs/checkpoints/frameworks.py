@@ -3,8 +3,6 @@
 All names are regular expressions that match a whole file name.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re
@@ -154,7 +152,7 @@ def without_newer(text: str, chosen: str, newer: Iterable[str]) -> str | None:
         state = json.loads(text)
         results = {result["checkpoint_dir_name"]: result for result in state["checkpoint_results"]}
         state["latest_checkpoint_result"] = results[posixpath.basename(chosen)]
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return None
     if any(
         isinstance(value, list) and value

@@ -1,7 +1,5 @@
 """Learns what the last two whole saves of a series have in common. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from fs.checkpoints.records import Habit, SavedFile, WholeSave

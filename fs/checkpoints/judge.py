@@ -4,8 +4,6 @@ Invariant: an objection is either proof that no program can load the checkpoint,
 with either one not complete. A recovery acts only on proof.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping

@@ -6,8 +6,6 @@ Invariants:
 - A large file of an unknown format counts as weights, until its use shows that it is an output.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 

@@ -1,7 +1,5 @@
 """Decides which files a save lacks. A recovery, the keeper's reviews and all commands ask here. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from fs.checkpoints.kinds import SMALL_BYTES

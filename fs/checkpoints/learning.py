@@ -12,8 +12,6 @@ Invariants:
 - A name that says data, rank or run is never learned. In doubt, nothing is learned.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import posixpath

@@ -11,8 +11,6 @@ Invariants:
 - A name that may be a run (sft_epoch3, snap7) is no checkpoint until the job has shown otherwise: see `Lessons`.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Iterator, Mapping

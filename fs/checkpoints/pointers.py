@@ -6,8 +6,6 @@ Invariants:
 - Absolute paths contain the mountpoint, which differs between nodes. So they are compared from their ends.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 import re

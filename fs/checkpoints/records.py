@@ -3,8 +3,6 @@
 Invariant: a record names versions of files. It stays true if the files are deleted or overwritten.
 """
 
-from __future__ import annotations
-
 import stat
 import zlib
 from collections.abc import Iterator

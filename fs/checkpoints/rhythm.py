@@ -5,8 +5,6 @@ Invariants:
 - Small files alone postpone that moment only once after each save, however often they change.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One attempt to write a checkpoint, and the names that it has now. Pure."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections import Counter

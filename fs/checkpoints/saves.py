@@ -10,8 +10,6 @@ Invariants:
 - A save to which the judge objects without proof replaces a spotless one only after PATIENCE_NS.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping
 from types import MappingProxyType

@@ -3,8 +3,6 @@
 Invariant: nodes that see the same names divide them without overlap, and leave none out.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable

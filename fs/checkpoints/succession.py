@@ -3,8 +3,6 @@
 Invariant: only the job's deletions show that a save needs no predecessor. Sizes and names can only speak against it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Invariants:
 - An older checkpoint replaces the safe one only if the job has nothing newer: a user has deleted the newest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from fs.checkpoints.records import TierRecord, WholeSave

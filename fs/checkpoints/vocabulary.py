@@ -3,8 +3,6 @@
 To learn what a file is, ask `kind_of` (fs.checkpoints.kinds), which weighs these tests against each other.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 

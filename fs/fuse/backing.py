@@ -8,8 +8,6 @@ Invariants:
   wait for space, or if its writer has a tight memory limit. This stays so until its last open is released.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

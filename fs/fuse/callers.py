@@ -4,8 +4,6 @@ The kernel sends the same LOOKUP for stat(2) and for open(2) with O_CREAT. Only 
 call differ. Reading them requires permission to trace the process, which root has. Without it the result is False.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -78,7 +76,7 @@ def creates(pid: int, name: bytes) -> bool:
             if not _makes_new(memory.fileno(), call, arguments):
                 return False
             path = _read_string(memory.fileno(), arguments[call.path])
-    except (OSError, ValueError, OverflowError, struct.error):
+    except OSError, ValueError, OverflowError, struct.error:
         return False  # the thread is running, or tracing it is not permitted
     return path.rstrip(b"/").rpartition(b"/")[2] == name
 
@@ -124,7 +122,7 @@ def _signal_masks(pid: int) -> tuple[int, int]:
             fields = dict(line.partition(b":")[::2] for line in file)
         names = b"SigPnd", b"ShdPnd", b"SigBlk", b"SigIgn", b"SigCgt"
         own, shared, blocked, ignored, handled = (int(fields[name], 16) for name in names)
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return 0, 0
     return (own | shared) & ~blocked & ~ignored, handled
 

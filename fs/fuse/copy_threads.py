@@ -13,8 +13,6 @@ Invariants:
 - Without a thread, or without memory for it, the event loop serves all requests.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import threading

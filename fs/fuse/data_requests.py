@@ -13,8 +13,6 @@ Invariants:
 - Requests for a file on the local disk have a task and a thread of their own: the disk may not answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

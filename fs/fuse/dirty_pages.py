@@ -4,8 +4,6 @@ Invariant: a child process asks for that. The call waits for this worker's repli
 thread it would keep a dead worker from exiting, and so the next one from answering.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import subprocess

@@ -7,8 +7,6 @@ both, fs.fuse.exits reads /proc while the process exits.
 Invariant: a status is that of wait(2), or None if it is unknown. It is never guessed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -7,8 +7,6 @@ Invariants:
   is younger than that wait does not share it: it may have replaced a job that has died since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 

@@ -12,8 +12,6 @@ Invariants:
 - A process that exits with status 0 waits for its closes, since other nodes may rely on its end.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Invariants:
 - A build that does not load is not installed: it would stop each program of a job.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

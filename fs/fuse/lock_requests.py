@@ -10,8 +10,6 @@ Invariants:
 - When a lock with newer contents returns, the kernel has no pages of the old ones, and appends at the new end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -6,8 +6,6 @@ waits when it opens a file or a directory. If that has moved meanwhile, ESTALE m
 Invariant: only a process that has started after a death waits.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

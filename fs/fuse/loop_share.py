@@ -8,8 +8,6 @@ Invariants:
 - Unused time is not saved up. Time that a long step takes beyond the share makes the session's next turn longer.
 """
 
-from __future__ import annotations
-
 import trio
 
 OTHERS_SHARE = 1.0  # with 0.5, sending fell to half of its idle speed

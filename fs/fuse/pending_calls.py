@@ -3,8 +3,6 @@
 A LOOKUP request does not identify its system call, so catalogs get that from this module.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import OrderedDict
 from typing import NamedTuple

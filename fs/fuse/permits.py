@@ -6,8 +6,6 @@ Invariants:
 - A permit ends at any release of its file, and when it was not used between two calls of `end_unused`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -6,8 +6,6 @@ Invariants:
 - No call waits for the pipe: a reply that might not fit into it is copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

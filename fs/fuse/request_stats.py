@@ -3,8 +3,6 @@
 Invariant: while no client follows the access log, a reply costs only one extra comparison.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import time

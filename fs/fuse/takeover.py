@@ -23,8 +23,6 @@ A `ThreadSlot` is the same for the request that a thread has read (fs.fuse.copy_
 Invariant: a write that was answered is never executed again. Another thread may have executed a later one since.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -8,8 +8,6 @@ Invariants:
 - No answer is ENOSYS: the kernel would stop sending that request for all files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

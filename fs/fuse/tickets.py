@@ -7,8 +7,6 @@ Invariants:
 - A slot is consistent after each single store, wherever a worker dies.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import secrets

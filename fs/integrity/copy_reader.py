@@ -6,8 +6,6 @@ Invariants:
 - Memory use is `DEPTH` buffers of `READ_BYTES`, whatever the size of the file. That many blocks are read in parallel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Invariants:
 - A disk that is only slow loses nothing: the open waits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

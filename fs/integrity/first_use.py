@@ -3,8 +3,6 @@
 A replica may lie in RAM for days, and the kernel reads it without the worker. Each worker verifies each version once.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import OrderedDict
@@ -64,5 +62,5 @@ class FirstUseCheck:
         try:
             with self._open_files.arena.opened(ino, os.O_RDONLY | os.O_NOATIME) as fd:
                 return hash_file(fd, digests.size)[0] == digests
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False

@@ -12,8 +12,6 @@ Invariants:
 Memory use is one buffer of RANGE_BYTES.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

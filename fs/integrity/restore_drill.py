@@ -8,8 +8,6 @@ Invariants:
 - Nothing is changed, and nothing is loaded into the cache.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable
 from typing import NamedTuple

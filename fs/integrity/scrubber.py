@@ -14,8 +14,6 @@ Invariants:
 - The position of a pass is stored, so that the next worker continues there.
 """
 
-from __future__ import annotations
-
 import logging
 import stat
 import time

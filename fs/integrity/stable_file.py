@@ -9,8 +9,6 @@ Invariants:
 Memory use is one chunk per file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

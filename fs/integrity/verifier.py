@@ -8,8 +8,6 @@ Invariants:
 - Verifying changes and repairs nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol

@@ -19,8 +19,6 @@ Invariants:
 The kernel locks the directory during most operations. Calls from the control socket are not protected by such a lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

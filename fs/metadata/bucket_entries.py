@@ -14,8 +14,6 @@ Invariants:
   replace or delete it.
 """
 
-from __future__ import annotations
-
 import stat
 
 from fs.metadata.object_table import ObjectTable

@@ -6,8 +6,6 @@ Invariants:
   starts again.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import stat

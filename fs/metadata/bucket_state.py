@@ -12,8 +12,6 @@ Invariants:
   warning is logged, unless the object is empty: some tools mark directories that way.
 """
 
-from __future__ import annotations
-
 import math
 import stat
 import time

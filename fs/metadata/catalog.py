@@ -10,8 +10,6 @@ Changes are coroutines because a catalog that several nodes share needs the netw
 suspends.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Callable

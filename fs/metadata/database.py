@@ -13,8 +13,6 @@ Invariants:
   user a fifth stays free, with two a ninth, and so on, so a new user can always create files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -8,8 +8,6 @@ Invariants:
 - If the store does not answer, known names and listings stay usable. Others fail with EIO.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 import time

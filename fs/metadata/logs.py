@@ -7,8 +7,6 @@ Invariants:
   opened. If it is overwritten nevertheless, the checksums of its next version show that.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from fs.types import Attr

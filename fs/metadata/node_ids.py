@@ -11,8 +11,6 @@ mypy refuses one in the place of the other. Prefer the queries that translate fo
 `current_attr`, `version_id`, `child`, `children` and `parents` of Index, and those of ObjectKeys.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 from fs.types import InodeNumber

@@ -10,8 +10,6 @@ Invariants:
 - Piece tables are found by the checksum of the contents. The oldest are dropped when all exceed `PIECE_TABLES_BYTES`.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Invariant: a key is the current path in the database. Code that moves a directory must call `moved`.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator
 

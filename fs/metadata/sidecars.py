@@ -3,8 +3,6 @@
 Such a *sidecar* fits one version of its database. A program applies it to any other version too, which corrupts that.
 """
 
-from __future__ import annotations
-
 JOURNAL, SHARED_MEMORY = b"-journal", b"-shm"
 WRITE_AHEAD_LOGS = (b"-wal", b".wal")
 SUFFIXES = (JOURNAL, *WRITE_AHEAD_LOGS, SHARED_MEMORY)

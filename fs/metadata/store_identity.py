@@ -5,8 +5,6 @@ Invariants:
 - A mount without the store is recorded (`record_untracked_mount`). The next mount with it searches for changed files.
 """
 
-from __future__ import annotations
-
 import stat
 import uuid
 

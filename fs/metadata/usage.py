@@ -4,8 +4,6 @@ Records in etcd cannot get new fields while earlier releases read them. So the f
 listxattr(2) does not show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fs.checkpoints.kinds import FileUse

@@ -7,8 +7,6 @@ order, but each pair of a step and a position only once.
 Invariant: the result is that of `re`. Only a repeated part that can match nothing may capture other text.
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 import re

@@ -1,7 +1,5 @@
 """Parses durations, for rules, settings and options of commands. Pure."""
 
-from __future__ import annotations
-
 import re
 
 _UNITS_S = {

@@ -3,8 +3,6 @@
 Invariant: the explanation covers every setting of the rule that applies, and nothing else.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from fs.checkpoints.names import Group, has_temporary

@@ -4,8 +4,6 @@ Invariant: the time of a match grows only in proportion to the number of wildcar
 its first place, in an atomic group: the next wildcard can skip whatever lies before a later place.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import re
 

@@ -5,8 +5,6 @@ Invariants:
 - `persist` skips checkpoints of a learned series only if the job itself deletes the old files of each of its stems.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from fs.checkpoints.aside import original_key

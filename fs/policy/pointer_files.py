@@ -7,8 +7,6 @@ Invariants:
 - Candidates are grouped by the mount's rules and learned names. The size of their directory does not matter.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import stat

@@ -7,8 +7,6 @@ Invariants:
 - Its calls and names are bounded, however large the store is. It lists no directory of another node's rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

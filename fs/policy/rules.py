@@ -10,8 +10,6 @@ Invariants:
   "/scratch" in this module is `scratch` at the top of the mount.
 """
 
-from __future__ import annotations
-
 import enum
 import fnmatch
 import functools

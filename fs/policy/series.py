@@ -10,8 +10,6 @@ Invariants:
   earlier step.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import NamedTuple

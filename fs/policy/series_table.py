@@ -3,8 +3,6 @@
 Invariant: a decision is stored in the same transaction in which it is made.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from fs.metadata.database import Index

@@ -11,8 +11,6 @@ Invariants:
 - Threads call only `pwrite` and `add`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -6,8 +6,6 @@ Invariants:
 - The work is bounded: a larger tree is an error, never a guess.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds in /proc the files to which processes can write. No request reaches the mount for that."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -32,7 +30,7 @@ def holdings_by_process(pids: Iterable[int]) -> dict[int, Holdings]:
             holdings[pid] = Holdings(
                 _opened_by(pid, os.listdir(f"/proc/{pid}/fdinfo")), _mapped_by(pid)
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if not os.path.exists(f"/proc/{pid}"):
                 holdings[pid] = Holdings(set(), set())
     return holdings

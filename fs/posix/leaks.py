@@ -5,8 +5,6 @@ writer has closed it, and has written nothing through the new descriptor, the si
 further change makes it an open file again (fs.posix.writing).
 """
 
-from __future__ import annotations
-
 import os
 
 import trio

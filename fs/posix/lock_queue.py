@@ -1,7 +1,5 @@
 """The queue in which the locks of all nodes wait, as flock(2) and fcntl(2) see it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

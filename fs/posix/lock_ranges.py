@@ -3,8 +3,6 @@
 Invariant: the ranges of one owner neither overlap nor, if they are of one kind, touch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Invariants:
 - A claim that is not granted keeps its place for `RETRY_S`, so a program that tries again and again gets its turn.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 import math

@@ -9,8 +9,6 @@ Invariants:
 - A copy that is not complete is never published, also after a crash (`Vfs.half_copied`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import OrderedDict

@@ -9,8 +9,6 @@ Invariants:
   `PATIENCE_S` for one that may run on another, or that the kernel may hold back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

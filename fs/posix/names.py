@@ -6,8 +6,6 @@ Invariants:
 - Only root and the user who mounted can create the directory that holds other users' checkpoints.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -10,8 +10,6 @@ Invariants:
   created or freed, because the answer needs them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 

@@ -3,8 +3,6 @@
 An output gets versions while it is open, goes with each cut, and delays none.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

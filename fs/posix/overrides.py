@@ -1,7 +1,5 @@
 """The extended attribute user.ckptfs.persist, with which users override the rules for a file or directory."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from fs.metadata.database import Index

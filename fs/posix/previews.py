@@ -10,8 +10,6 @@ Invariants:
 - Passthrough hides writes. So sizes and times tell what has happened, in every lane.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Protocol

@@ -9,8 +9,6 @@ Invariants:
   database and log, and keeps until its last connection is closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

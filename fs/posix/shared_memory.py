@@ -4,8 +4,6 @@ Nodes cannot share memory. So the locks on such a file apply to one node, and ea
 has one. Only one node at a time may write to the write-ahead log (fs.posix.record_locks).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable

@@ -9,8 +9,6 @@ Invariants:
 - A merge may therefore publish bytes that were written after its start. The next merge knows them as this node's own.
 """
 
-from __future__ import annotations
-
 import bisect
 import enum
 import errno

@@ -9,8 +9,6 @@ Invariants:
 - An order ends by itself if its sender falls silent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -6,8 +6,6 @@
   node at a barrier. Their file gets a version when they pause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -14,8 +14,6 @@ Invariants:
   everything that a dead worker left.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

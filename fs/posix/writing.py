@@ -20,8 +20,6 @@ Invariants:
 - The worker keeps no writable descriptor of a file that uses passthrough: that would look like a mapping.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -6,8 +6,6 @@ Invariants:
 - A save that is written, synced and closed in one go is not read here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -21,8 +21,6 @@ Invariants:
   names, it is enough that one of them is always uploaded.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Awaitable, Callable, Sequence

@@ -15,8 +15,6 @@ Invariants:
 - An alias sorts after its path, so it can appear on a later page of a listing than its neighbours.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import threading

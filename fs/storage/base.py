@@ -14,8 +14,6 @@ A key is the path of a file relative to the mount, with "/" between its parts. f
 names that are not UTF-8 are written. A key that ends in "/" is a directory. Metadata are ASCII names and values.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

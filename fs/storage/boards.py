@@ -11,8 +11,6 @@ Invariants:
   owner has opened is closed again. A note there that another user could have written is never read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

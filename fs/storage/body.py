@@ -4,8 +4,6 @@ Invariant: a body whose checksum is not the expected one never yields its last b
 and the store keeps no part with other contents.
 """
 
-from __future__ import annotations
-
 import os
 
 import xxhash

@@ -1,7 +1,5 @@
 """Lets the thread of a transfer end soon after its task is cancelled."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from contextvars import ContextVar

@@ -10,8 +10,6 @@ Invariants:
   no hashing of their own.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import mmap

@@ -9,8 +9,6 @@ Invariants:
 - In a directory, only the intents of the same user count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging
@@ -216,7 +214,7 @@ class _Finisher:
             return False
         try:
             moved = self._directory.count_done(moves) if moves and self._directory else 0
-        except (ObjectMissing, KeyTaken):
+        except ObjectMissing, KeyTaken:
             return False
         origins = Origins(moves[moved:])
         found = {change.key: self._head(origins.of(change.key)) for change in changes}

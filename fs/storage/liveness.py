@@ -6,8 +6,6 @@ Invariants:
   that acts on a silence must have watched it.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from typing import NamedTuple

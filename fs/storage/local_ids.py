@@ -4,8 +4,6 @@ In a container, a user often appears as root, and no other ID exists. The kernel
 ID. The same store is also used outside of the container, where root's files would be closed to the user.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 

@@ -3,8 +3,6 @@
 Invariant: each read of a piece gives the same bytes. So checksums that were checked before a write hold for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fs.storage.base import CannotAppend

@@ -8,8 +8,6 @@
 Invariant: a manifest is validated before it is used. It can name only keys of its own directories, and spare keys.
 """
 
-from __future__ import annotations
-
 import stat
 from typing import Annotated, Literal, TypeVar
 

@@ -3,8 +3,6 @@
 Invariant: the search is bounded, because a bucket may have millions of directories. It says whether it saw them all.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import NamedTuple

@@ -10,8 +10,6 @@ Invariants:
 - Metadata fit into the 2 KiB that S3 allows: they have at most `MAX_BLOCKS` digests of 16 bytes.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib
@@ -200,7 +198,7 @@ def _digests(fields: dict[str, str], size: int) -> Digests | None:
         return None
     try:
         blocks = base64.b64decode(fields.get("blocks", ""), validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         return None
     count = -(-size // block_bytes)
     if len(blocks) != count * DIGEST_BYTES:

@@ -5,8 +5,6 @@ Invariants:
 - boto3 is imported only when a store in S3 is opened.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 from typing import NamedTuple

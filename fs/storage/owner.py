@@ -1,7 +1,5 @@
 """The record that names the owner of a store. Quick to import; fs.storage.ownership has the rules of a claim."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

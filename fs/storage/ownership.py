@@ -16,8 +16,6 @@ Invariants:
   checked before the first change in it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

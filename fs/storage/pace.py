@@ -8,8 +8,6 @@ Invariants:
   on many nodes do not add up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -10,8 +10,6 @@ Invariants:
 - A directory store gets no repeats, and its requests are never abandoned: they write into the future object.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -6,8 +6,6 @@ Invariants:
 - A table is optional. One that is missing, damaged or of other contents is never used.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from fs.storage.base import PIECE_TABLES, ObjectMissing, RangeReader, StoreRefused, TransferDamaged
@@ -30,7 +28,7 @@ def read_table(source: RangeReader, key: str, digests: Digests) -> bytes:
     location = (key, digests.size) if key.startswith(REPLICA_PREFIX) else (table_key(key), 0)
     try:
         source.read_into(*location, memoryview(buffer), None)
-    except (ObjectMissing, StoreRefused, TransferDamaged):
+    except ObjectMissing, StoreRefused, TransferDamaged:
         return b""
     table = bytes(buffer)
     return table if digests.has_table(table) else b""

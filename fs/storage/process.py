@@ -1,7 +1,5 @@
 """Identifies a process in the records of a store."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec
@@ -38,7 +36,7 @@ class Process(msgspec.Struct, frozen=True):
             os.kill(self.pid, 0)
         except ProcessLookupError:
             return True
-        except (PermissionError, OverflowError):
+        except PermissionError, OverflowError:
             return False  # hidepid hides the processes of other users
         return not self.is_running()
 

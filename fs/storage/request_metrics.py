@@ -3,8 +3,6 @@
 Calls may come from many threads. Their arguments, results and errors are passed through unchanged.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import threading

@@ -7,8 +7,6 @@ Invariants:
 - `attempt` does not wait for such a retry. It postpones the key, so that its caller can go on with other keys.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math
@@ -249,7 +247,7 @@ class StoreCaller:
                     if refused:
                         self._retry_refused()
                     return result
-                except (ObjectMissing, ObjectChanged, UploadMissing):
+                except ObjectMissing, ObjectChanged, UploadMissing:
                     raise
                 except StoreError as error:
                     refused = isinstance(error, StoreRefused)

@@ -6,8 +6,6 @@ Invariants:
 - Cancelling one caller does not cancel the others that share its request: they send their own.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Hashable
@@ -63,7 +61,7 @@ class RetryingClient:
             while True:
                 try:
                     return await run_in_thread(call, limiter=self._limiter, abandon_on_cancel=True)
-                except (ObjectMissing, ObjectChanged):
+                except ObjectMissing, ObjectChanged:
                     raise
                 except TransferDamaged as error:
                     bad += 1

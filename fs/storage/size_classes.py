@@ -1,7 +1,5 @@
 """Gives files of similar sizes a queue of their own, so that a small file never waits behind large ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """Tells a small directory store, which a job can read whole at little cost, from a large one."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from fs.storage.base import ObjectStore, PlainDirectory, StoreRefused, as_directory

@@ -7,8 +7,6 @@ Invariants:
 - Small files that come well after the weights, or that also change between saves, are in no save.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import itertools

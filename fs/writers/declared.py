@@ -8,8 +8,6 @@ Invariants:
 - After MAX_UNCOMMITTED saves in a row without the file, the declaration no longer describes the job.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import posixpath

@@ -10,8 +10,6 @@ Invariants:
 - A process keeps its last KEPT_SAVES saves, and at most MAX_WRITES changes. Processes that have ended make room first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sqlite3
@@ -90,7 +88,7 @@ class Journal:
                 elif row is not None:
                     self._processes[number].writes[serial] = row
                 self._serial = max(self._serial, number, serial)
-            except (ValueError, KeyError, msgspec.MsgspecError):
+            except ValueError, KeyError, msgspec.MsgspecError:
                 self._store(key.removeprefix(NOTE), None)
         self._store(MOUNTED, b"")
         for number, process in list(self._processes.items()):

@@ -1,7 +1,5 @@
 """The keeper's copy of the journals of all nodes (fs.writers.journal)."""
 
-from __future__ import annotations
-
 import logging
 import posixpath
 from collections.abc import Iterable, Mapping

@@ -9,8 +9,6 @@ Invariants:
 - A file that goes when its weights go is no lock. Nor is one that the job goes on to overwrite.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Invariant: the name alone declares nothing. The job must write that file last in most of its saves.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ Invariant: an entry is written before its change, so that the transaction of the
 removed if the change fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

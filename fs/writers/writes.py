@@ -5,8 +5,6 @@ Invariants:
 - An entry is written before its call runs, so it may describe a change that never happened. Compare it with the file.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import posixpath

@@ -1,7 +1,5 @@
 """`ckptfs bench`: its options, and the choice of what to measure."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

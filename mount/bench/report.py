@@ -1,7 +1,5 @@
 """The report of a benchmark: samples, medians and the table that shows them."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ Invariant: the benchmark removes them, also after Ctrl-C. Their names contain th
 removes those of one that was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -4,8 +4,6 @@ Invariants: private keys are readable by their owner only, from the first byte o
 and nothing else. Existing files are never overwritten.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -4,8 +4,6 @@ Invariant: `policy --config` needs no mount, so rules can be tried before they a
 itself answers, from the rules that are in use.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

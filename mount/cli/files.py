@@ -6,8 +6,6 @@ Invariants:
 - Interrupting a command also stops it in the worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

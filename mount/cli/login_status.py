@@ -3,8 +3,6 @@
 Invariant: it calls nothing safe, because a job may have saved since its last report.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

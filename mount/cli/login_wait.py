@@ -3,8 +3,6 @@
 Invariant: while a job runs, a wait succeeds only on a look of that job that began after the wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

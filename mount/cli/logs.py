@@ -3,8 +3,6 @@
 Invariant: the command opens the log file itself, so it shows only what the file's mode allows.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import os

@@ -6,8 +6,6 @@ Invariants:
 - Each command imports only the modules that it needs, because scripts call commands often.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

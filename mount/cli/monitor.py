@@ -3,8 +3,6 @@
 Invariant: one refresh of `top` costs the mount little more than one `ckptfs status`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import itertools

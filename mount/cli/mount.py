@@ -6,8 +6,6 @@ Invariants:
 - It erases the only copy of a file only with --force, or with --discard-skipped if a rule excludes the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

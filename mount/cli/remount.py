@@ -3,8 +3,6 @@
 Invariant: it tries until the node is mounted, or until a user has unmounted the dead mount.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time
@@ -51,7 +49,7 @@ def main() -> int:
             enrolment = Enrolment(given.settings, state, on_waiting=require_wanted)
             mount_node(mountpoint, given, enrolment, nonempty=True)
             return 0
-        except (_Unwanted, lifecycle.MountBusy):
+        except _Unwanted, lifecycle.MountBusy:
             return 0
         except (CkptfsError, OSError) as error:
             if not said:

@@ -3,8 +3,6 @@
 `nodes`, `top` and `mount` show parts of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

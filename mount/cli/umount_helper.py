@@ -5,8 +5,6 @@ umount(8) does not run it for a plain `umount /ckpt`; mount.daemon.last_drain co
 Invariant: installed helpers outlive an upgrade, and run `main` of this module, so both keep their names.
 """
 
-from __future__ import annotations
-
 import sys
 
 from fs.errors import CkptfsError

@@ -1,7 +1,5 @@
 """Formats the worker's reports of files that are not safe."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

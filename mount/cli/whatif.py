@@ -1,7 +1,5 @@
 """The questions and the words of `ckptfs whatif`."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Invariants:
 - The supervisor never reads the settings of an earlier mount, because `save_for_mount` deletes them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

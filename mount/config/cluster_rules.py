@@ -7,8 +7,6 @@ Invariants:
 - Paths are relative to the mount, so nodes may have different mountpoints.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

@@ -5,8 +5,6 @@ Invariants:
 - Errors name the key, its origin (file, variable or flag), and the allowed values.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

@@ -3,8 +3,6 @@
 Invariant: the value stays as it is. A store with such a name may already hold checkpoints.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

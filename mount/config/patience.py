@@ -9,8 +9,6 @@ Invariants:
   setting says for how long it may last.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Generates docs/configuration.md from the settings."""
 
-from __future__ import annotations
-
 import json
 import typing
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ Invariants:
 - docs/configuration.md and error messages use DESCRIPTIONS.
 """
 
-from __future__ import annotations
-
 import grp
 import ipaddress
 import itertools

@@ -5,8 +5,6 @@ Invariants:
 - A value that is not understood stays as it is, so that `Settings` refuses it and names the allowed ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -3,8 +3,6 @@
 Invariant: time and memory are bounded for any contents. A refusal names the limit or the line.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import itertools

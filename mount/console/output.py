@@ -4,8 +4,6 @@ Invariants: every number on the terminal has a unit. File names and errors canno
 are never truncated. Lines are wrapped only on a terminal, so that scripts can search them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -245,7 +243,7 @@ def terminal_columns(*, err: bool = False) -> int:
     """Returns the width of the terminal; for a file or pipe, more than any line has."""
     try:
         return os.get_terminal_size((sys.stderr if err else sys.stdout).fileno()).columns or 80
-    except (OSError, ValueError, AttributeError):  # a closed stream is None
+    except OSError, ValueError, AttributeError:  # a closed stream is None
         return sys.maxsize
 
 

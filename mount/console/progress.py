@@ -3,8 +3,6 @@
 Invariant: the line fits into 80 columns, and shows no number that is unknown.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import TYPE_CHECKING

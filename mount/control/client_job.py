@@ -1,7 +1,5 @@
 """A command whose client is connected to the control socket."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable
 

@@ -9,8 +9,6 @@ Invariants:
   run more than `USER_CLIENTS` commands at once.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """`ckptfs csi`."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -8,8 +8,6 @@ Invariants:
 - The thread of `run` never touches the mountpoint: no process may be there to answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -131,7 +129,7 @@ class DeviceStore:
             kind = message["type"]
         except BlockingIOError:
             return
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             self._disconnect(link)
             return
         if kind == "give" and fds:

@@ -3,8 +3,6 @@
 Invariant: an annotation that someone else has set is never changed or removed.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

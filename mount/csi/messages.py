@@ -4,8 +4,6 @@ The protobuf library builds the classes from this table, so no generated code is
 numbers are those of csi.proto and of the kubelet's api.proto. The library skips all other fields.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

@@ -10,8 +10,6 @@ Invariants:
 - No hold outlives this process if it is stopped in order: nobody else would release the node.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 import sys

@@ -7,8 +7,6 @@ Invariants:
 - The worker sees the user of the calling process, and checks its permissions as for any other client.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

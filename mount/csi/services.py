@@ -1,7 +1,5 @@
 """The gRPC services that the kubelet calls: Identity and Node of CSI, and the registration of the plugin."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -8,8 +8,6 @@ Invariants:
 - The mount table is the only state, so a new plugin needs nothing from the previous one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

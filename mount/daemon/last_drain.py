@@ -5,8 +5,6 @@ Invariants:
 - At a shutdown, the names also go to the system log, because the mount's own log is in RAM.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

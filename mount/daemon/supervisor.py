@@ -22,8 +22,6 @@ The supervisor uses only the standard library, one thread and one epoll, to keep
 crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -537,7 +535,7 @@ class Supervisor:
         """Returns whether the user has set a key (mount.config.active)."""
         try:
             return key in json.loads((self.run_dir / "config.json").read_bytes())["origins"]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def _has_copies(self) -> bool:

@@ -6,8 +6,6 @@ Invariants:
 - A named file is called stored or copied only on evidence, never because it has left the list.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import logging

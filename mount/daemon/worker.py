@@ -7,8 +7,6 @@ Invariants:
 - It exits with its supervisor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

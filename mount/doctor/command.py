@@ -4,8 +4,6 @@ Invariants: it changes nothing, removes its test mounts and objects, and reports
 The functions here collect facts; mount.doctor.findings judges them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

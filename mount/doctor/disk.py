@@ -1,7 +1,5 @@
 """Checks the directory of `--disk`. It leaves no file there."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

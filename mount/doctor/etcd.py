@@ -6,8 +6,6 @@ Invariant: the check connects only to the mount's endpoints and to the peer port
 certificate, it asks only for etcd's version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import ssl

@@ -5,8 +5,6 @@ Invariants: each finding has a result and, unless it is "ok", advice. "fail" mea
 `ckptfs run`: the lack of something that only root could use is "ok".
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

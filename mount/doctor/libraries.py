@@ -3,8 +3,6 @@
 Invariant: they load in a child process, because one that was built for another machine can crash.
 """
 
-from __future__ import annotations
-
 import importlib
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Invariant: a probe uses a private temporary directory and removes it, even if it fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -3,8 +3,6 @@
 Invariant: it changes only its own objects below `.ckptfs-tier/probes/`, and nothing for a read-only mount.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`ckptfs gateway hyperpod`, `gateway export`."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

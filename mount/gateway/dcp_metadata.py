@@ -4,8 +4,6 @@ The metadata is a pickle of torch's classes. This module replaces every class an
 stores its arguments. So nothing in the file is executed, and pickling the stand-ins gives the same file.
 """
 
-from __future__ import annotations
-
 import copyreg
 import io
 import os

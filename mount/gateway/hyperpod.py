@@ -8,8 +8,6 @@
 Each connection has its own thread. There are at most `CONNECTIONS`.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os
@@ -159,7 +157,7 @@ class Handler(BaseHTTPRequestHandler):
     def _refuse(self, status: HTTPStatus, why: str) -> None:
         try:
             deque(self._pieces(), 0)  # the client reads the answer after it has sent everything
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             self.close_connection = True
             return
         self._reply(why.encode(), status, "text/plain; charset=utf-8")

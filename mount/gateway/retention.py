@@ -1,7 +1,5 @@
 """Deletes old steps in the background: with a thousand ranks, that takes longer than a save should wait."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor, wait

@@ -7,8 +7,6 @@ Invariants:
 - A gateway parses the metadata of a step once, however many ranks ask.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import threading
@@ -40,7 +38,7 @@ def sizes_of(metadata: Path) -> dict[int, int]:
             record = msgspec.json.decode(file.read(MAX_RECORD_BYTES), type=SizesRecord)
         if record.metadata_bytes == status.st_size:
             return record.shard_bytes
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         pass  # 0.8.0 wrote no record
     if (sizes := parsed_sizes(metadata)) is None:
         raise ValueError(f"{metadata}: not the metadata of a HyperPod checkpoint")

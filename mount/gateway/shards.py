@@ -18,8 +18,6 @@ Invariants:
 - An old step is deleted only after a newer one is complete. Files that a later save writes meanwhile stay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools
@@ -269,7 +267,7 @@ class Shards:
             return _are_available(
                 self._directory(name), {f"rank_0/step_{step}/{METADATA}": 0} | files
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def find(self, name: str, rank: str, step: str, *, is_first: bool) -> Path:
@@ -281,7 +279,7 @@ class Shards:
         shard = self.path(name, rank, step)
         try:
             sizes = sizes_of(self.metadata_path(name, step))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             unfinished = self.unfinished_path(name, rank, step)
             return unfinished if unfinished.exists() else shard
         is_metadata = int(rank) not in sizes or (is_first and rank != "0")
@@ -338,7 +336,7 @@ def _create(path: Path) -> int:
 def _entries(directory: Path) -> list[Path]:
     try:
         return list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

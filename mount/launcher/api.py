@@ -6,8 +6,6 @@ Invariants:
 - `latest` returns None only if the mount knows that nothing in the directory can be a save.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

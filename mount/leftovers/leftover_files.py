@@ -6,8 +6,6 @@ Invariants:
 - RAM that a start may still take over loses only large contents that the store has, as in an eviction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -4,8 +4,6 @@ Invariant: only contents that the store has, or has superseded, are freed. The r
 status of the new mount says how to copy it. In their old places, these files could undo later work.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

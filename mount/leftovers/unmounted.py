@@ -1,7 +1,5 @@
 """Opens and describes the arena of a mount that has ended."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ Invariants:
 - The store gets a new last owner, so the RAM of a killed job cannot bring newer saves back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -3,8 +3,6 @@
 Invariant: the clocks of two machines may differ, so an age only chooses words. `JobWatch` decides by changes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """`ckptfs logs` on a directory store: prints the logs that jobs have kept there (mount.run.output.kept_log)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

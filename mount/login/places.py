@@ -1,7 +1,5 @@
 """Finds the directory stores above and below a path. Commands on a mount import no other module of this package."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -5,8 +5,6 @@ Invariants:
 - The notes of a job that no longer reports can speak against a checkpoint, but never for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -98,7 +96,7 @@ class PlainStore(WithoutMount):
                     if entry.name != HIDDEN and not entry.name.startswith((STAGING, SCRATCH)):
                         with contextlib.suppress(FileNotFoundError):
                             yield _report(entry.path, entry.stat(follow_symlinks=False))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise NoSuchFile(f"no such file: {relative}") from None
         except PermissionError:
             raise Denied(f"permission denied: {relative}") from None

@@ -6,8 +6,6 @@ Invariants:
 - JSON lines name the mount and the process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -7,8 +7,6 @@ Invariants:
 - Labels have few values; paths are never labels.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

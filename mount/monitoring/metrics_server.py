@@ -7,8 +7,6 @@ Invariants:
   the server logs the error and keeps trying.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Builds the node of a worker, and closes the cycles between its parts."""
 
-from __future__ import annotations
-
 import importlib
 from functools import partial
 from typing import TYPE_CHECKING, Any

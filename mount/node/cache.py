@@ -1,7 +1,5 @@
 """The second stage of a worker, if files can be elsewhere: on other nodes, in an object store, or on a local disk."""
 
-from __future__ import annotations
-
 import errno
 import math
 

@@ -1,7 +1,5 @@
 """Finds out whether uploads will free memory in a full arena, however long they take."""
 
-from __future__ import annotations
-
 import heapq
 from typing import Any
 

@@ -7,8 +7,6 @@ Invariants:
   the node that asks hides the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

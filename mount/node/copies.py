@@ -15,8 +15,6 @@ A single mount with an object store also says why a file is local: uploading, he
 Invariant: after `look_up`, a copy on another node makes a file safer only if that node has just answered.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import stat

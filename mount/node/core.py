@@ -1,7 +1,5 @@
 """The first stage of a worker: the parts that every mount has."""
 
-from __future__ import annotations
-
 from fs.cache.open_files import OpenFiles
 from fs.metadata.object_table import ObjectTable
 from fs.metadata.paths import ObjectKeys

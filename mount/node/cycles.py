@@ -5,8 +5,6 @@ Invariants:
 - A constructor may store a stand-in, but not use it. All stand-ins work when `build_worker` returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 

@@ -7,8 +7,6 @@ Invariants:
 - For a file that was opened under an earlier worker only the size is counted, because the time of the open is unknown.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from fs.cache.open_files import CloseListener

@@ -6,8 +6,6 @@ Invariants:
 - It is not written before the stored one was read. No save waits for it, and no error in it ends the worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

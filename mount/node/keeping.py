@@ -4,8 +4,6 @@ Invariant: nothing waits for a keeper that cannot be reached for longer than its
 begins anew after a pause of etcd, a node or the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

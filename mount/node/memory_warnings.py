@@ -3,8 +3,6 @@
 Invariant: the text for one problem changes only in its digits, because `ckptfs run` prints each text once.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

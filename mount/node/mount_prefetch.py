@@ -8,8 +8,6 @@ Invariants:
 - Each node searches the store itself, with a bounded number of requests. After the first time, it searches one run.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ Invariants:
 - A read-only mount never claims the store and changes nothing in it. The kernel refuses all changes with EROFS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ Invariants:
 - The command has a time limit and blocks nothing else. A notice can be withdrawn.
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 from collections.abc import Awaitable, Callable

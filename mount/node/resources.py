@@ -1,7 +1,5 @@
 """Everything that a worker gets from outside. mount.node.opening provides it; tests bring their own."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Invariants:
   their nodes (replicator.replicas.shared_reads). So a wrong share costs only a copy between nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Checks and claims the object store of a new mount."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """The third stage of a worker, if it uploads files to an object store."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -1,7 +1,5 @@
 """Describes the problems that the operator should solve: one line each, with cause and remedy."""
 
-from __future__ import annotations
-
 import math
 import time
 from functools import partial

@@ -4,8 +4,6 @@ A field `status` holds a document that a command prints with --json (docs/comman
 of the worker, so it passes through unchanged.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

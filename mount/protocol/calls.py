@@ -1,7 +1,5 @@
 """Sends requests to the worker of a mount, also while it is being replaced."""
 
-from __future__ import annotations
-
 import abc
 import os
 import time

@@ -1,7 +1,5 @@
 """The client of the control socket."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Generator

@@ -9,8 +9,6 @@ Invariants:
   owners of the files.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The errors of commands. Each has a code, so that a client raises the same class as the worker."""
 
-from __future__ import annotations
-
 from fs.errors import CkptfsError
 
 

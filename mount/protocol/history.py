@@ -1,7 +1,5 @@
 """The request of `ckptfs report`, and its answer."""
 
-from __future__ import annotations
-
 import msgspec
 
 from mount.protocol.answers import Answer

@@ -10,8 +10,6 @@ Invariants:
 - The pulse stays until a job has uploaded all its files.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from mount.protocol.answers import CheckpointsAnswer, UnsavedReport

@@ -7,8 +7,6 @@ Invariants:
 - An answer names only files that its receiver could find by listing directories.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

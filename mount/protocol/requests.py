@@ -3,8 +3,6 @@
 A *path* is relative to the mount. A worker ignores fields that its release does not know.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args
 
 import msgspec

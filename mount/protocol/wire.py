@@ -8,8 +8,6 @@ Commands, workers and nodes of different releases talk to each other during an u
 Invariant: every release ignores keys that it does not know, so a new field needs only a default.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, TypeVar

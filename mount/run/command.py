@@ -1,7 +1,5 @@
 """The options of `ckptfs run`, and their checks. mount.run.life does the work."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import socket

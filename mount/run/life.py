@@ -6,8 +6,6 @@ Invariants:
 - From the mount on, a guard uploads and unmounts if this process is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

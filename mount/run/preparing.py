@@ -1,7 +1,5 @@
 """Prepares a node for a job: warns of its options, enters its namespaces, and builds the parts of its mount."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The fourth phase: starts the command of a job on its mount, and watches it until it ends."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -3,8 +3,6 @@
 Invariant: the address is on loopback only if other machines cannot reach etcd either.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import fcntl

@@ -4,8 +4,6 @@ Invariant: only `unmount` and `remove_all` free their memory, and callers use th
 Standard library only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

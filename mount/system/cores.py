@@ -1,7 +1,5 @@
 """Finds out how many cores this process may use, by its CPU affinity and its cgroups, and whether some are idle."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds the files that processes of this machine have open for writing. Asks only /proc, never a filesystem."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

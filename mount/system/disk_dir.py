@@ -11,8 +11,6 @@ Invariants:
 - A disk that fails does not prevent a mount. A wrong setting does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -226,7 +224,7 @@ def _user_of(files: Path) -> Path | None:
     try:
         owner = json.loads((files / OWNER).read_bytes())
         base, boot_id = Path(owner["run_dir"]).parent, owner["boot_id"]
-    except (FileNotFoundError, ValueError, LookupError, TypeError):
+    except FileNotFoundError, ValueError, LookupError, TypeError:
         return None
     runs = base.iterdir() if boot_id == _boot_id() and base.is_dir() else ()
     return next((run for run in runs if (own := linked(run)) and own.name == files.name), None)

@@ -6,8 +6,6 @@ Invariants:
 - A trial changes nothing. Its mount exists only in the namespace of a child process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ Invariants:
 - A fork never returns into the code of its parent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

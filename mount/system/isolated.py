@@ -9,8 +9,6 @@ Invariant: this file, and each module that is started by it, keep their names an
 an upgrade, processes of the previous release start them. All other modules may move (mount.system.kept_code).
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

@@ -3,8 +3,6 @@
 A job imports many modules late, so that it starts fast. Weeks later they may have changed or moved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -4,8 +4,6 @@ It deletes all files of a user in /dev/shm when the last login on the machine en
 its node is. Root, system users and lingering users are exempt.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -6,8 +6,6 @@ touches them first, and kills processes of a cgroup that reaches its limit. Stan
 Only memory that belongs to CPUs counts. On GH200 and GB200, the kernel adds that of the GPUs to /proc/meminfo.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

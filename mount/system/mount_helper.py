@@ -3,8 +3,6 @@
 Invariant: installed helpers outlive an upgrade, and run `main` of this module, so both keep their names.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calls mount(2) and umount2(2), reads the mount table, and finds processes that use a mount. Standard library only."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

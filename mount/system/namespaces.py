@@ -5,8 +5,6 @@ Invariants:
 - The functions that enter a namespace need a process with one thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -4,8 +4,6 @@ After a boot, the first program with CUDA lets the set-uid nvidia-modprobe load 
 device files. In a user namespace that helper gets no privileges, and CUDA would find no GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

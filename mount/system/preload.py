@@ -6,8 +6,6 @@ Invariants:
   could create a path in /tmp or /dev/shm.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 statfs does not show a user's quota, and systemd 258 sets one on /dev/shm.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -17,8 +17,6 @@ Invariants:
 - Nobody can manage the mount of another user, not even root: this user could replace the files that the command uses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -236,7 +234,7 @@ class RunDir:
             return msgspec.json.decode(
                 (self.path / "state.json").read_bytes(), type=SupervisorState
             )
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
 
     def supervisor_pid(self) -> int:
@@ -471,5 +469,5 @@ def _serves(run: RunDir, owner: int, device: str) -> bool:
             return False
         state = msgspec.json.decode((run.path / "state.json").read_bytes(), type=_Device)
         return state.device == device and run.is_live()
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return False

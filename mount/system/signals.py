@@ -1,7 +1,5 @@
 """The system calls for signals that Python lacks. Standard library only."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """Replaces small files in the run directory, also when its filesystem is full. Standard library only."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Addresses of Unix sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The names under which earlier releases reported values. Scripts and dashboards may still use them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Converts the arena of an earlier release before it is mounted."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable

@@ -7,8 +7,6 @@ Invariants:
   finds the key waits while the attempt makes progress, and otherwise starts again from the old keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import uuid

@@ -13,8 +13,6 @@ Invariants:
 - No translated key is a key of format 2. The time of a directory is in its record until the directory changes.
 """
 
-from __future__ import annotations
-
 import stat
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

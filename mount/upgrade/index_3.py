@@ -6,8 +6,6 @@ Invariants:
   and a request that may have been sent makes its key unsure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import sqlite3

@@ -3,8 +3,6 @@
 Invariant: nothing here touches the mountpoint, because no process answers its requests.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from fs.errors import CkptfsError

@@ -8,8 +8,6 @@ Invariants:
 - If etcd has lost data that this node has seen, nothing is converted: the lost files would count as deleted.
 """
 
-from __future__ import annotations
-
 import json
 import stat
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Invariant: the check changes nothing and does not open the index, which the running worker has locked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stores in a node's database which cluster and node it belongs to, and the live nodes that it saw last."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

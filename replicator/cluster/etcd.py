@@ -11,8 +11,6 @@ Invariants:
   the whole range again. So only one node follows large ranges, such as all names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging
@@ -260,7 +258,7 @@ def read_endpoints(directory: Path) -> list[Endpoint]:
     """Reads the file ENDPOINTS in a directory of certificates. Returns nothing if that fails."""
     try:
         return msgspec.json.decode((directory / ENDPOINTS).read_bytes(), type=list[Endpoint])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []
 
 

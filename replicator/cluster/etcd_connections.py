@@ -10,8 +10,6 @@ Invariants:
 - A timeout means that etcd was silent, not that the event loop was busy: the socket is tried once more.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket
@@ -219,7 +217,7 @@ class Connection:
             is_open = False
         try:
             self._unparsed = self._parse(data)
-        except (hpack.HPACKError, struct.error, IndexError, ValueError):
+        except hpack.HPACKError, struct.error, IndexError, ValueError:
             raise ConnectionError(NOT_GRPC) from None
         if not is_open:
             self._is_closing = True
@@ -358,7 +356,7 @@ class Connections:
         def connect() -> Connection:
             try:
                 connected = socket.create_connection(endpoint, timeout_s)
-            except (socket.gaierror, UnicodeError):
+            except socket.gaierror, UnicodeError:
                 raise ConnectionError("host name not found") from None
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if self._context is not None:

@@ -4,8 +4,6 @@ Names and numbers are those of rpc.proto and kv.proto in etcd. An answer lacks t
 and those that are not listed here. Methods are named by their paths in etcd's documentation.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 VARINT, SIZED = 0, 2  # the only wire types in etcd's API

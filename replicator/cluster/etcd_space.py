@@ -10,8 +10,6 @@ Invariants:
 If two nodes consider themselves elected (Membership.is_elected), the second compaction has no effect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

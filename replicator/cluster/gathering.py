@@ -8,8 +8,6 @@ Invariants:
 - A change waits for at most `MAX_DELAY_S`, and an urgent one for `GATHER_S`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ Invariants:
 - No node joins while one of a release before 0.7.0 is alive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

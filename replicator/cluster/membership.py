@@ -10,8 +10,6 @@ Invariants:
   etcd sends a bounded number of them in a second, whatever the size of the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

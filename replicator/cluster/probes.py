@@ -9,8 +9,6 @@ Invariants:
   answered, so a firewall between two nodes does not end lease after lease.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 import logging
@@ -55,7 +53,7 @@ def knock(address: str, timeout_s: float = SILENCE_S) -> Knock:
     except OSError as error:
         is_silent = isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH
         return Knock.SILENT if is_silent else Knock.UNKNOWN
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return Knock.UNKNOWN
     return Knock.ANSWERED
 

@@ -28,8 +28,6 @@ Invariant: values from etcd are validated (BadRecord): another version of ckptfs
 written them.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec

@@ -8,8 +8,6 @@ Invariants:
 - The table is bounded, and losing it does no harm: the next node to ask is sent to the source.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple

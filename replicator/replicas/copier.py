@@ -11,8 +11,6 @@ Invariants:
 - New files go before repairs. A failed copy is retried with growing delays, and delays no other copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

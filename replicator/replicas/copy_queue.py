@@ -5,8 +5,6 @@ Invariants:
 - A limited number of jobs of one owner run at a time, so a slow owner does not delay the files of others.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Invariants:
 - After `stop`, no download changes it, and each of its checksums is that of the bytes which it has.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

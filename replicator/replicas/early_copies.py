@@ -8,8 +8,6 @@ Invariants:
 - After a failure it stops growing. It never retries: the copier does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable

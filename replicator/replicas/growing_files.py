@@ -7,8 +7,6 @@ Invariants:
 - Only files that begin empty are followed. Logs and files that change in place have replicator.replicas.fallback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

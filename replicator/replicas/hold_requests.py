@@ -5,8 +5,6 @@ Invariants:
 - Only the publishing node names objects, because only it can keep them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from typing import Annotated

@@ -8,8 +8,6 @@ Invariants:
 - The choice follows replicator.replicas.placement, so holders lie in different failure domains and load is even.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging
@@ -264,7 +262,7 @@ class HolderManager:
             ]
             try:
                 await self._set_holders(changes)
-            except (EtcdError, FsError):
+            except EtcdError, FsError:
                 self._evicted = batch | self._evicted
                 await trio.sleep(SETTLE_S)
             if not self._evicted:

@@ -9,8 +9,6 @@ Invariants:
   nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

@@ -10,8 +10,6 @@ Invariants:
 - Each node gets one request at a time. A release therefore never overtakes the next open of the same version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -21,8 +21,6 @@ Invariants:
 - Every request is answered soon. If the checksums of a file are not known yet, the answer is a refusal with *retry*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -215,7 +213,7 @@ class PeerServer:
                 self._idle[link] = scope
                 try:
                     message = await link.receive()
-                except (EOFError, trio.BrokenResourceError):
+                except EOFError, trio.BrokenResourceError:
                     return  # the client has closed an idle connection
                 finally:
                     self._idle.pop(link, None)
@@ -332,7 +330,7 @@ class PeerServer:
                     return None
                 data = os.pread(fd, size, 0)
                 self._require_unchanged(ino, version, fd)
-        except (OSError, Refused):
+        except OSError, Refused:
             return None
         if len(data) < size:
             return None

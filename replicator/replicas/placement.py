@@ -15,8 +15,6 @@ Invariants:
   or included, a node of that domain.
 """
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

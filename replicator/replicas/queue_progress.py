@@ -3,8 +3,6 @@
 Only a holder knows that: its queue also has the files of other writers.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from fs.storage.base import StoreError

@@ -7,8 +7,6 @@ Invariants:
 - A report that is lost does no harm: the next reader of the copy, or the scrubber, finds the damage too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import OrderedDict
@@ -65,7 +63,7 @@ class ReadRepair:
                 await self._repair(ino)
             except FsError:
                 continue  # the file was deleted
-            except (CkptfsError, OSError):
+            except CkptfsError, OSError:
                 log.exception("cannot check inode %d, which another node reported as damaged", ino)
 
     async def _send_reports(self) -> None:

@@ -13,8 +13,6 @@ Invariants:
   (replicator.replicas.replica_space). So only new reads and writes can make a file move again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, deque
 from collections.abc import Collection

@@ -15,8 +15,6 @@ Invariants:
 - Replicas that an fsync has waited for are never dropped (*is_promised*).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import deque

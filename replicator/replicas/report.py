@@ -7,8 +7,6 @@ Invariants:
 - All names are read from etcd only for `ckptfs whatif`.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 from collections import defaultdict

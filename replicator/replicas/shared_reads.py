@@ -9,8 +9,6 @@ Invariants:
   MAX_WAIT_S.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -6,8 +6,6 @@ Invariants:
   are enough, needs no attention until its record changes or a node leaves.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Set
 from typing import NamedTuple

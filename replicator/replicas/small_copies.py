@@ -4,8 +4,6 @@ Invariant: this is only a shortcut. A file that it does not store, for whatever 
 (replicator.replicas.copier), which reports errors and damage.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from fs.cache.downloads.fetcher import Fetcher

@@ -1,7 +1,5 @@
 """Finds rules that apply to no checkpoint, and saves that are damaged or do not count as complete."""
 
-from __future__ import annotations
-
 import shlex
 
 from fs.checkpoints.aside import original_key

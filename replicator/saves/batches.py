@@ -3,8 +3,6 @@
 Invariant: a loop over at most BATCH_FILES files runs in one step, so the state that it sees cannot change.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TypeVar
 

@@ -7,8 +7,6 @@ Invariants:
 - A series is read when one of its files changes, so untouched runs cost nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -6,8 +6,6 @@ Invariants:
 - Reviews take a bounded share of the time, however fast files change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection

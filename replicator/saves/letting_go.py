@@ -7,8 +7,6 @@ Invariants:
 - A deleted file that stays in the store after the end of a job or a mount is named, with the reason.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 

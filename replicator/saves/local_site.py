@@ -1,7 +1,5 @@
 """The RAM of a single mount, as the keeper sees it (replicator.saves.site.Site). Its records are in the index."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection
 from weakref import WeakKeyDictionary

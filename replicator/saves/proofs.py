@@ -5,8 +5,6 @@ Invariants:
 - A checkpoint keeps its doubt in its record and its manifest. So a manifest proves only what a keeper has seen.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 from collections.abc import Iterable

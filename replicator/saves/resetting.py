@@ -1,7 +1,5 @@
 """Starts the history of a series again after a recovery has changed its files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from fs.checkpoints.records import Restoration, SavedFile, TierRecord, WholeSave, replace

@@ -6,8 +6,6 @@ Invariants:
 - A series without files or writers is released after PATIENCE_NS, or when a user waits for it.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable
 from functools import partial

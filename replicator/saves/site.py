@@ -1,7 +1,5 @@
 """The interfaces through which the keeper sees a mount: its names, its RAM and its object store."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 

@@ -4,8 +4,6 @@ Invariants:
 - Each change is recorded in the transaction that makes it.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 

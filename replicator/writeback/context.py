@@ -1,7 +1,5 @@
 """State that all transfers share: store, tables, limits, error reports."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager

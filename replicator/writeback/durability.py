@@ -4,8 +4,6 @@ Invariant: the answers come from the differences between the filesystem and the 
 the worker was killed.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import stat

@@ -5,8 +5,6 @@ or aborted. An entry without an upload ID means that the answer was lost. An upl
 and did not list before, may then be ours (`own_orphans`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -9,8 +9,6 @@ Invariants:
   directory store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator

@@ -3,8 +3,6 @@
 The keeper then writes the manifest that makes a checkpoint safe (replicator.writeback.manifests.store_side).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

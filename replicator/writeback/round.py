@@ -5,8 +5,6 @@ it. A round serves one *unit*: the mount of a job, or else a top-level directory
 checkpoint. replicator.writeback.publisher builds the steps anew for each round, and starts the rounds.
 """
 
-from __future__ import annotations
-
 import trio
 
 from fs.storage.retry import KeyRefused
@@ -84,7 +82,7 @@ async def run_round(
         # The switch has copied some files, such as .metadata, from temporary objects.
         await stager.parts.temporary.delete()  # after an error, the publisher removes them later
         return switched.has_changed
-    except (CutOutdated, KeyRefused):
+    except CutOutdated, KeyRefused:
         # The job, a recovery or another program was faster, or the store refuses a file. So take a new cut.
         await trio.sleep(RETRY_S)
         return True

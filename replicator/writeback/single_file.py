@@ -1,7 +1,5 @@
 """Uploads one file beside the rounds: a user or fsync(2) waits for it, or it is a log that a long round would delay."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import trio
@@ -58,7 +56,7 @@ class SingleFile:
                     await self.transfer.record_intent(found.key, [found.key])
                     await self.changes.put(found)
                     await self.transfer.record_intent(found.key, [])
-        except (CutOutdated, KeyRefused):
+        except CutOutdated, KeyRefused:
             return
         finally:
             contents.snapshots.close()

@@ -4,8 +4,6 @@ The store is a directory. Each time includes the start of the command, and is al
 `latest` for a run with one small checkpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import subprocess

@@ -4,8 +4,6 @@ The store is in memory, and everything runs in this process. A delay is a step o
 something. If a step takes much longer than its CPU time, other processes used the CPU.
 """
 
-from __future__ import annotations
-
 import gc
 import operator
 import tempfile

@@ -5,8 +5,6 @@
 Prints the CPU time of a write and a read without the library, and the ratio with it. It needs no mount.
 """
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from pathlib import Path

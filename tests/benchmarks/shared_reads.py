@@ -4,8 +4,6 @@ Each node has its own network namespace, and its link is limited in both directi
 nodes run the product's cache and transport without mounts (tests.support.nodes.reading_node).
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

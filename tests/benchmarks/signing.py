@@ -5,8 +5,6 @@
 Sends parts of 16 MiB from a file to Ceph RGW behind a TLS proxy, and counts the time of the sending thread.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """Goals of benchmarks. Also runs each benchmark once with little data, and checks that it removes its files."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

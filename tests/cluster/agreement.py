@@ -4,8 +4,6 @@
 deleted files, and changes that were never sent.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Clusters of real mounts on this machine, with a real etcd."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence

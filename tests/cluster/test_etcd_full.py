@@ -1,7 +1,5 @@
 """etcd is nearly full, then full: one user gets EDQUOT, others can save, and `ckptfs status` shows the remedy."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """Training frameworks on several nodes. Each process uses the mount of its own node."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """A node restarts after etcd has compacted its history; a tracker file survives the loss of its node."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The metrics that alerts and dashboard in examples/monitoring use exist, are documented, and have correct values."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A fake Kubernetes API server with CertificateSigningRequests, one node, and service account tokens."""
 
-from __future__ import annotations
-
 import copy
 import json
 import ssl

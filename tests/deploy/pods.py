@@ -4,8 +4,6 @@ Invariant: commands, scripts, environments and volumes come from the manifest. O
 names of the cluster are replaced by those of this machine.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Mapping, Sequence

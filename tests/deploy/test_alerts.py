@@ -3,8 +3,6 @@
 The rules come from the PrometheusRule. The series have the same labels as with the Kubernetes manifests.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

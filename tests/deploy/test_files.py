@@ -1,7 +1,5 @@
 """Tests that the deployment files are valid and consistent with each other."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

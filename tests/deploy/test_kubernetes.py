@@ -1,7 +1,5 @@
 """Checks the rendered chart, and runs it: three etcd members, the daemon of one node, and replaced pods."""
 
-from __future__ import annotations
-
 import ast
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Runs the deployment files for systemd and Slurm, and the example of a training script that is restarted."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -8,8 +8,6 @@ before it are instructions for the tests:
     <!-- may fail: REASON -->    the last command may fail
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

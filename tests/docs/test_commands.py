@@ -1,7 +1,5 @@
 """Tests that the commands in the documents exist, and that they succeed with real mounts and a real etcd."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

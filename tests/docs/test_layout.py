@@ -1,7 +1,5 @@
 """Tests that class names are unique, and that documents name existing paths."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -4,8 +4,6 @@ In a block fenced as console, `node-1# COMMAND` runs on that node. Each line bel
 numbers and units. The comment `<!-- power off: NODE... -->` kills all processes of those nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ Each item of a list ends with a comment that names its tests. Semicolons separat
 tests/support/test_tiers.py checks in which tiers they run.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -1,7 +1,5 @@
 """Marks these tests, and sets the environment before a framework is imported."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Frameworks are imported when a test runs, not when it is collected. So the quick
 torch can run the other tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.util

@@ -5,8 +5,6 @@ rank, with or without fsync, in the foreground or background), and an FSDP2 mode
 check every value. tests/cluster/test_frameworks.py saves on several nodes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

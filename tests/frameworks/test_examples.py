@@ -1,7 +1,5 @@
 """Tests of the examples: training resumes exactly, and the scripts leave nothing behind, even if interrupted."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests of safetensors, h5py, zarr, numpy and SQLite on a mount."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Real Lightning resumes through its symlink last.ckpt, from a bucket in Ceph that real s3fs or rclone has written."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of `ckptfs gateway hyperpod` with Amazon's unmodified client for HyperPod checkpoints."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the other examples: each saves a checkpoint, loads the same values, and lists its files."""
 
-from __future__ import annotations
-
 import os
 import re
 import struct

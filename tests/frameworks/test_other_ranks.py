@@ -4,8 +4,6 @@ A save with fewer ranks has fewer files and bytes than its predecessor, and the 
 none. Neither is a reason to hold back or undo a finished save. The oracle is the same job in a plain directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

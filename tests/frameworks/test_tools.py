@@ -1,7 +1,5 @@
 """Tests of tools that copy and archive checkpoints (git, rsync, tar, cp), and with fio and stress-ng."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import random

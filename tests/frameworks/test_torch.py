@@ -1,7 +1,5 @@
 """Tests of torch.save and torch.load with their options."""
 
-from __future__ import annotations
-
 import collections
 import io
 import os

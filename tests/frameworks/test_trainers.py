@@ -3,8 +3,6 @@
 A run that is interrupted and resumed must end with exactly the same weights as an uninterrupted run on tmpfs.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

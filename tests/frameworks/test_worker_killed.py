@@ -3,8 +3,6 @@
 The programs check their own values. The tests only check that enough kills happened while they ran.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

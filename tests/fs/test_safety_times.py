@@ -1,7 +1,5 @@
 """The relations between the times on which safety rests, also with those of release 0.6.0."""
 
-from __future__ import annotations
-
 from fs import safety_times as times
 from fs.storage import liveness
 from fs.storage.directory import directories, updated_files

@@ -1,7 +1,5 @@
 """Blocking functions wait while the system cannot start a thread."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

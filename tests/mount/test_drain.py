@@ -1,7 +1,5 @@
 """Uploads at the end of a mount (umount, --discard, SIGTERM), and pending uploads of an unmounted arena."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

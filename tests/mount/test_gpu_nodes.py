@@ -1,7 +1,5 @@
 """What differs on nodes with GPUs, with the files that their documentation describes. No GPU takes part."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

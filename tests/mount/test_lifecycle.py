@@ -1,7 +1,5 @@
 """The commands mount, umount, status and ls, and their error messages."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Whether systemd-logind deletes the files of a mount at a logout."""
 
-from __future__ import annotations
-
 import pwd
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Available memory, from the /proc and cgroup files of different kernels and container runtimes."""
 
-from __future__ import annotations
-
 import pytest
 
 from mount.system import memory

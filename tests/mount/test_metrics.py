@@ -1,7 +1,5 @@
 """/metrics of a mount, its logs and `ckptfs top`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Stops that do not come from `ckptfs umount`: umount(8), fusermount3 and signals. They store the files first."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The library of the direct lane enters and leaves an environment without changing the user's own values."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Names and comments in the system's files may contain any bytes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

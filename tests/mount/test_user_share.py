@@ -1,7 +1,5 @@
 """One user cannot use up the space for names and extended attributes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

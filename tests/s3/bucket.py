@@ -1,7 +1,5 @@
 """Direct access to a bucket, without the fault proxy."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

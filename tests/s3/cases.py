@@ -1,7 +1,5 @@
 """One case for each call of an object store, for tests that inject a fault into it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Fixtures: object stores in a new bucket, behind the fault proxy."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

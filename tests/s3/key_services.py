@@ -1,7 +1,5 @@
 """Imitations on loopback of the services that hand out keys, and of an empty bucket that checks them."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

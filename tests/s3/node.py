@@ -1,7 +1,5 @@
 """Helpers for a node without a mount that uploads to S3 (tests.support.nodes.durable_node)."""
 
-from __future__ import annotations
-
 import trio
 
 from fs.storage.base import TEMPORARY

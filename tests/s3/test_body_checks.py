@@ -1,7 +1,5 @@
 """Large bodies over https are not signed, unless the service or the user wants that."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 

@@ -1,7 +1,5 @@
 """Keys expire and their sources fail: the real chain of botocore against imitations on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import hashlib

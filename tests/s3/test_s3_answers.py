@@ -1,7 +1,5 @@
 """Truncated, empty and contradictory answers of S3 are errors."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

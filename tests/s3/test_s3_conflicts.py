@@ -1,7 +1,5 @@
 """Amazon S3 never completes a multipart upload whose key has changed meanwhile: the upload must begin again."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -4,8 +4,6 @@ Each call ends in time with the right type of error, which names the object. Rep
 first call would have had. No call wrongly reports an object as stored, read or missing.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time
@@ -230,7 +228,7 @@ def test_random_faults_do_not_change_results(
         for _ in range(60):
             try:
                 return function()
-            except (ObjectMissing, UploadMissing):
+            except ObjectMissing, UploadMissing:
                 raise
             except StoreError as error:
                 assert not isinstance(error, StoreRefused), error

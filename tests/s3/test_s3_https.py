@@ -1,7 +1,5 @@
 """S3 over HTTPS: the same faults as over HTTP, and the check of the certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Nodes that are killed after S3 executed a request and before its answer: the next process continues correctly."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Outages of S3, expired credentials and wrong clocks: uploads continue without help."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -4,8 +4,6 @@ The node runs without a mount (tests.support.nodes.durable_node). Its requests g
 tests read the bucket directly.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Invariant: the end of a deleted log stays in memory until the next test begins. 
 that would keep its filesystem busy, and hide its deletion from ckptfs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """A mount on an object store in a directory that can be made unreachable."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ Each test gets a directory below build/failures. Its report names that, and has 
 may keep only the output. An interrupted test counts as failed, because tests/run.sh ends a slow run that way.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

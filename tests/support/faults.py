@@ -5,8 +5,6 @@ The file contains "POINT" (kill once), "always POINT" (every time), "hang POINT"
 PREFIX...). With "node" in front, the supervisor dies first.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

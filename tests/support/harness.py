@@ -5,8 +5,6 @@ All mounts are below one base directory named after the test process, so they ca
 request; and by the next test run if this one was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json
@@ -256,7 +254,7 @@ class Mount:
             process = self._start_command(args, out, err)
             try:
                 code = process.wait(timeout)
-            except (subprocess.TimeoutExpired, TimeoutError):
+            except subprocess.TimeoutExpired, TimeoutError:
                 kill_pid(process.pid)
                 code = process.wait()
                 err.write(f"\n(no end within {timeout} s)".encode())

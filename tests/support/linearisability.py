@@ -7,8 +7,6 @@ the calls so far can have led to (Wing and Gong, with the memoisation of Lowe).
 Invariants: pure; trees are immutable. A call that returns an error changes nothing, unless only its close fails.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Mounts with a local disk, and a disk of its own that can fail."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -3,8 +3,6 @@
 `python -m tests.support.parts PART` prints the files of a part.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

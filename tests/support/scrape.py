@@ -1,7 +1,5 @@
 """Reads the metrics of a mount like Prometheus does."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 

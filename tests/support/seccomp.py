@@ -5,8 +5,6 @@
 If root starts it, set-uid programs such as fusermount3 keep their privileges.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

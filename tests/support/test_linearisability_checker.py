@@ -1,7 +1,5 @@
 """Tests that the checker accepts exactly the results that some order of the calls explains."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

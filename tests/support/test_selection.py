@@ -1,7 +1,5 @@
 """Tests the choice of tests by `--long PART` and `--shard`."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

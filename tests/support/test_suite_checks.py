@@ -1,7 +1,5 @@
 """Tests that the suite reports errors in threads, destructors and daemons, and skips in CI, and keeps evidence."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that tests/tiers.txt names existing tests, that the short tier covers the product, and which tier runs."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -3,8 +3,6 @@
 tests/conftest.py selects the tests of a tier.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 To show that something happens before a timer of ckptfs expires, set that timer to NEVER_S.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads directories that a daemon changes meanwhile. The globs of pathlib fail if a directory moves or is removed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +19,7 @@ def stored_files(top: Path) -> dict[str, bytes]:
     for path in paths_below(top, without=".ckptfs"):
         try:
             data = bytes(path.readlink()) if path.is_symlink() else path.read_bytes()
-        except (FileNotFoundError, IsADirectoryError):
+        except FileNotFoundError, IsADirectoryError:
             continue
         found[str(path.relative_to(top))] = data
     return found

@@ -1,7 +1,5 @@
 """Fixtures of the upgrade tests."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """The files that each release has written for its recording. Changing them invalidates the recordings."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Installs the code of a release, or of this checkout, for one node."""
 
-from __future__ import annotations
-
 import functools
 import shutil
 import subprocess

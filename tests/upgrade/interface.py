@@ -1,7 +1,5 @@
 """Lists everything that scripts may rely on, by using an installation from outside."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

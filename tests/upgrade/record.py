@@ -1,7 +1,5 @@
 """Records the data and the interface of a release: `python -m tests.upgrade.record NAME VENV/bin/ckptfs`, as root."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

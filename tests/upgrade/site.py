@@ -1,7 +1,5 @@
 """Mounts with their bucket, directory store and keys in etcd, all of which can be recorded and restored."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

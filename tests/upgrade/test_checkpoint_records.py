@@ -3,8 +3,6 @@
 The code of that release has written the files in `records/7e34fd0`. Never write them again.
 """
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 from typing import Literal

@@ -1,7 +1,5 @@
 """Conversions that are interrupted or cannot finish, and formats of the future."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

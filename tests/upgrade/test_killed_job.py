@@ -1,7 +1,5 @@
 """A job of the previous release is killed during an upload to its directory. This version continues the run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Short reads of a file above 512 MiB, in a cluster that also has a node of the previous release."""
 
-from __future__ import annotations
-
 import os
 
 from fs.storage.checksums import MAX_BLOCKS, MIN_BLOCK_BYTES

@@ -1,7 +1,5 @@
 """A job of one release runs, and the jobs and login commands of the other release look at its directory."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

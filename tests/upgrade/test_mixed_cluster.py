@@ -1,7 +1,5 @@
 """Jobs save and resume in a cluster that has nodes of the previous release and of this one."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """A cluster that the previous release has created with `--new-cluster` is upgraded, with its state directories."""
 
-from __future__ import annotations
-
 import signal
 from concurrent.futures import ThreadPoolExecutor
 

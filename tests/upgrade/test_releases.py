@@ -1,7 +1,5 @@
 """This version reads all data of each release, and offers everything that the last one offered."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

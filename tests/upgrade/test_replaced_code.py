@@ -1,7 +1,5 @@
 """Jobs and mounts go on after an upgrade has replaced the files of their code."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

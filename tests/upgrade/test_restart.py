@@ -1,7 +1,5 @@
 """`ckptfs restart` after another version was installed, while a job runs."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A new node and a node of the previous release copy large files from each other over TLS."""
 
-from __future__ import annotations
-
 import random
 import re
 

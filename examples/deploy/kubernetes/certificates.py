@@ -9,8 +9,6 @@ in which Kubernetes records the pod and its node. The signer puts the recorded n
 requested one, so a pod cannot get a certificate for another node.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

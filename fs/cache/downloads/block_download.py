@@ -15,8 +15,6 @@ Invariants:
   the read buffer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools
@@ -404,7 +402,7 @@ def _copy_through_mapping(fd: int, view: memoryview, offset: int) -> bool:
     try:
         with mmap.mmap(fd, len(view), offset=offset) as mapping:
             return os.preadv(place.fd, [mapping], place.offset) == len(view)
-    except (OSError, ValueError):  # ValueError: the file is too short
+    except OSError, ValueError:  # ValueError: the file is too short
         return False
 
 

@@ -1,7 +1,5 @@
 """A run: neighbouring blocks of a file that one task downloads in order."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

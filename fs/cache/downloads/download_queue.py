@@ -10,8 +10,6 @@ Invariants:
 - A reader that jumps into a run does not wait for the blocks before its own: the run ends there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -6,8 +6,6 @@ Invariants:
 - A read needs no room in the arena, and takes none from replicas or held versions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -12,8 +12,6 @@ Invariants:
   buffer (fs.cache.downloads.read_buffer). It never counts as cached, and ends with the last close or with its file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -6,8 +6,6 @@ Invariants:
 - A table that was found is recorded, so that this node can pass it on.
 """
 
-from __future__ import annotations
-
 import logging
 
 from fs.cache.hedged_request import CopyRequest, RequestSlots

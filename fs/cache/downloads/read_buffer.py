@@ -8,8 +8,6 @@ Invariants:
 - Readahead never waits, and never replaces a block that a reader is about to need.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

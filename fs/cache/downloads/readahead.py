@@ -10,8 +10,6 @@ Invariants:
   about to load what lies between them.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -10,8 +10,6 @@ Invariants:
 - The window of a call that has failed is not used again: a mover may still write into it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

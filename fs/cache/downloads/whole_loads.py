@@ -9,8 +9,6 @@ Invariants:
 - An open waits for at most MAX_WAIT_S, and only while the download is fast. It never fails because of the download.
 """
 
-from __future__ import annotations
-
 import math
 import posixpath
 from collections import OrderedDict

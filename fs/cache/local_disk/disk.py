@@ -7,8 +7,6 @@ Invariants:
 - The worker never creates the directory: its filesystem may not be mounted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

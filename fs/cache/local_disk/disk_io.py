@@ -6,8 +6,6 @@ Invariants:
 - Each piece opens its files itself. A thread that hangs on the disk therefore keeps no file in RAM alive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

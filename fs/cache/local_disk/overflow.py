@@ -14,8 +14,6 @@ Invariants:
   whole seconds, and its blocks may be late or compressed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

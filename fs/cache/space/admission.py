@@ -24,8 +24,6 @@ Invariants:
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -12,8 +12,6 @@ Invariants:
   arena they fail.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

@@ -7,8 +7,6 @@ Invariants:
 - statfs waits at most WAIT_S, also if etcd is silent. The search goes on for the next call.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

@@ -8,8 +8,6 @@ Invariants:
 - A file leaves as soon as it can be evicted: it counts towards the user's quota.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Decides until when a call waits for room in a full arena."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Remembers for some minutes that a writer has lacked memory, so that `ckptfs status` can still report it."""
 
-from __future__ import annotations
-
 import time
 from typing import Literal, NamedTuple
 

@@ -9,8 +9,6 @@ Invariants:
 - Contents that were written on the disk are sealed after their last close, and leave the page cache.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -3,8 +3,6 @@
 Invariant: the next save is expected to be as large as the last one with its replicas, and at least half of the arena.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

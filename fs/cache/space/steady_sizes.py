@@ -6,8 +6,6 @@ files (fs.cache.file_sizes) do not prove that: rank 0 may write ten times as muc
 Invariant: only files of the same *role* count. Their paths differ in the step, and not in any other whole number.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 

@@ -5,8 +5,6 @@ Invariants:
 - Until the new bytes are synced, also after a crash, the attributes describe the old version as the file's beginning.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

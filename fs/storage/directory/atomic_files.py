@@ -6,8 +6,6 @@ Invariants:
 - Contents and time of a file with several names never change, because the attributes of each name depend on them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -9,8 +9,6 @@ Invariants:
 - Mode and group of the file itself come before those in its attributes: a user may have changed them in the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib
@@ -375,7 +373,7 @@ def _duplicate(path: bytes, new: bytes) -> None:
 def _decode(data: bytes | None) -> ObjectAttributes | None:
     try:
         return msgspec.json.decode(data, type=ObjectAttributes) if data else None
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return None
 
 

@@ -6,8 +6,6 @@ as a transaction may take. The other job then either writes to the replaced file
 Invariant: the version that has lost its name is kept under a hidden one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

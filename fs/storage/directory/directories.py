@@ -6,8 +6,6 @@ Invariants:
 - Only empty directories are removed. The deleted files that NFS keeps while they are open do not count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

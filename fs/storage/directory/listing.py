@@ -6,8 +6,6 @@ Invariants:
 - Regular files, directories and symlinks are listed. Symlinks are never followed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

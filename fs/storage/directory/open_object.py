@@ -1,7 +1,5 @@
 """A file of a directory store that stays open, whatever happens to its name."""
 
-from __future__ import annotations
-
 import os
 
 from fs.storage.base import ObjectInfo

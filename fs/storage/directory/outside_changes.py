@@ -5,8 +5,6 @@ Invariants:
 - A version that loses a conflict stays in its directory, so the same users can read it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -10,8 +10,6 @@ part in `data`. Several nodes may add parts at the same time. If the store has n
 lies in its filesystem already, `data` becomes a hard link to that file, and the empty file `lent-INODE` says so.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -249,7 +247,7 @@ def _read_info(upload: bytes) -> _UploadInfo | None:
     try:
         with descriptor(upload + b"about") as fd:
             return msgspec.json.decode(os.read(fd, MAX_RECORD_BYTES), type=_UploadInfo)
-    except (FileNotFoundError, msgspec.DecodeError, RecursionError):
+    except FileNotFoundError, msgspec.DecodeError, RecursionError:
         return None
 
 

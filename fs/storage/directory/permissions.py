@@ -5,8 +5,6 @@ Invariants:
 - A filesystem that refuses an owner or a mode still gets the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

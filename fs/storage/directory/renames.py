@@ -6,8 +6,6 @@ Invariants:
 - A directory takes the place of another in one step where the filesystem can. NFS and Lustre get the single renames.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

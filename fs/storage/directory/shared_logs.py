@@ -8,8 +8,6 @@ Invariants:
 - A repeated call adds no line twice, unless another process repeats it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

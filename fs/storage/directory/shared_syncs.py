@@ -3,8 +3,6 @@
 Invariant: a caller returns only after a successful fsync that began after its rename.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

@@ -10,8 +10,6 @@ Invariants:
   object is reported as missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

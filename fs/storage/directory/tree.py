@@ -7,8 +7,6 @@ Invariants:
   continue the run. A hidden file is then no more readable than the file that it describes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -10,8 +10,6 @@ Invariants:
 - A fork lasts as long as this process, and its names are never used again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

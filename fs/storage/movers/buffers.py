@@ -4,8 +4,6 @@ Invariant: a mover writes only into such a buffer, never into a backing file. So
 its worker, cannot change a file.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

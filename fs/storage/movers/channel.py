@@ -6,8 +6,6 @@ Invariants:
 - Either side ends the work by closing the socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

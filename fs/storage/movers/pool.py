@@ -8,8 +8,6 @@ Invariants:
 - After a mover has failed, none starts for RETRY_S.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -6,8 +6,6 @@ Invariants:
 - It writes no log. The worker logs its errors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

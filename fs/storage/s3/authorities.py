@@ -3,8 +3,6 @@
 botocore trusts only its own list, and the OpenSSL in the archive of a release does not know the distribution's paths.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

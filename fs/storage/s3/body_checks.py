@@ -6,8 +6,6 @@ Invariants:
 - A refused request is repeated in the next form. That form is remembered only after a request has succeeded with it.
 """
 
-from __future__ import annotations
-
 import base64
 import enum
 import hashlib

@@ -13,8 +13,6 @@ Invariants:
 - Large bodies over TLS are not signed (fs.storage.s3.body_checks).
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools
@@ -361,7 +359,7 @@ class S3Client:
         headers = error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
         try:
             server_s = parsedate_to_datetime(headers["date"]).timestamp()
-        except (KeyError, ValueError, TypeError):
+        except KeyError, ValueError, TypeError:
             return
         self._skew_s = server_s - time.time()
         log.warning(

@@ -10,8 +10,6 @@ Invariants:
   condition. Only a service that does this to `MAX_VOID` uploads in a row is taken to check conditions wrongly.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

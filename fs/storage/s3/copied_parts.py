@@ -7,8 +7,6 @@ Invariants:
 - A part that meets a temporary error is repeated alone. Among a thousand parts, some always do.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

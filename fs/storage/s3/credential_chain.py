@@ -5,8 +5,6 @@ Invariants:
 - botocore renews nothing by itself. It would fail requests ten minutes before their keys expire.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -7,8 +7,6 @@ Invariants:
 - Each error names the source of the keys, and none shows them.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import threading

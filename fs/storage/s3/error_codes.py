@@ -7,8 +7,6 @@ Invariants:
   the request itself is wrong. A retry would fail in the same way, so it is reported as refused and retried rarely.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from fs.storage.base import (

@@ -6,8 +6,6 @@ Invariants:
 - A service that returns the same page again and again causes an error, not an endless loop.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 from urllib.parse import unquote, unquote_plus

@@ -6,8 +6,6 @@ Invariants:
   `.ckptfs-tier/versions/`. A version is deleted only after it was copied.
 """
 
-from __future__ import annotations
-
 from fs.storage.base import HIDDEN, StoreRefused
 from fs.storage.object_metadata import foreign_metadata
 from fs.storage.s3.boto3_client import S3Client

@@ -1,7 +1,5 @@
 """The program of movers that send parts to an S3 service and read ranges from it, and its orders."""
 
-from __future__ import annotations
-
 import socket
 
 import msgspec

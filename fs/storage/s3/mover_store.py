@@ -6,8 +6,6 @@ Invariants:
   have valid ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -5,8 +5,6 @@ Invariants:
   instance metadata). Credentials always come from there; they are never options.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

@@ -7,8 +7,6 @@ Invariants:
 - A versioned bucket keeps only the newest owner record.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -8,8 +8,6 @@ Invariants:
   small object that may be newer than its last listing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import threading

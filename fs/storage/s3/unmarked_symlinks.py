@@ -7,8 +7,6 @@ Invariants:
 - So a page of other objects costs at most two batches of requests. The lookup of a name finds a missed symlink.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

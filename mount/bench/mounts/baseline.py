@@ -1,7 +1,5 @@
 """Mounts the minimal filesystem (mount.bench.mounts.minimal_fs) for the duration of a benchmark."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import tempfile

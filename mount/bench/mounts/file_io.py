@@ -6,8 +6,6 @@ Invariants:
 - A read follows the write of the same file.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import mmap

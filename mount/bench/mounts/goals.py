@@ -3,8 +3,6 @@
 Invariant: a goal is checked against samples of the same run. Without samples it is "not measured", never "met".
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

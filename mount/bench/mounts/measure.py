@@ -1,7 +1,5 @@
 """Measures a mount, an object store or a cluster with the options of `ckptfs bench`, and prints the report."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ Invariants:
 - Listings are measured with cold kernel caches (as root) and with warm ones, because caching dominates their cost.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -4,8 +4,6 @@ It stores dictionaries in one process, without a supervisor or recovery. The ker
 300 s. Options are pyfuse3's defaults. They leave the writeback cache off, which makes small files faster.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

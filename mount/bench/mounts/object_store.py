@@ -8,8 +8,6 @@ Invariants:
 - The benchmark removes everything it creates, also in the bucket.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import secrets

@@ -6,8 +6,6 @@ Invariants:
 - The benchmark removes everything it creates, also after Ctrl-C and SIGTERM.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -3,8 +3,6 @@
 boto3 gets the same endpoint, credentials, checksums, part size and number of parallel requests as the mount.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Copies a file through a socket to another process: the least that a transfer between nodes costs."""
 
-from __future__ import annotations
-
 import mmap
 import socket
 import subprocess

@@ -6,8 +6,6 @@ Invariants:
 - Peak memory is VmHWM: everything that the worker has mapped, with libraries, but without files in the arena.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

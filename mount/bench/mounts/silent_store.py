@@ -4,8 +4,6 @@ The mount first sees the real store. Then it is remounted on a server that accep
 that any operation that waits for the store shows up as slow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -3,8 +3,6 @@
 It imports nothing from ckptfs. It prints the seconds of both by target as JSON.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

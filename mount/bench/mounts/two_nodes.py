@@ -8,8 +8,6 @@ Invariants:
 - The benchmark removes everything it creates, also in etcd, where its cluster has a random name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

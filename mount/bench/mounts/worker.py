@@ -6,8 +6,6 @@ Invariants:
 - An error in that thread ends the measurement: no restart may cause one.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -11,8 +11,6 @@ Invariants:
 - No listing of a store shows the directory, so a job in DIR neither sees it nor conflicts with it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import json

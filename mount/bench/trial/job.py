@@ -1,7 +1,5 @@
 """Runs one task of a benchmark under `ckptfs run --over`, and frees its RAM however it ends."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

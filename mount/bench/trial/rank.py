@@ -1,7 +1,5 @@
 """The command that `ckptfs bench` gives to `ckptfs run`. It answers each line "ORDER STEP" with a line of JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

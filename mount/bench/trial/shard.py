@@ -3,8 +3,6 @@
 Invariant: the bytes are random, and no two MiB are equal, so no filesystem gains by compression or deduplication.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -6,8 +6,6 @@ Invariants:
 - A signal takes effect only between two steps, so it cannot interrupt the clean-up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

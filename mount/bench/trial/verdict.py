@@ -1,7 +1,5 @@
 """The report of `ckptfs bench` on a plain directory, and its verdict. Pure."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

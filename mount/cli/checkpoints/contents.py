@@ -6,8 +6,6 @@ Invariants:
   like name and exactly its size were read and say nothing. A file that was cut off has no such twins.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """The path that `ls` and `latest` use if they are given none."""
 
-from __future__ import annotations
-
 import click
 
 from mount.console.output import only_mount

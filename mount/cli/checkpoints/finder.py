@@ -9,8 +9,6 @@ Invariants:
 - A checkpoint is as safe as its least safe file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -330,7 +328,7 @@ class Directory:
         """Lists a directory, unless it is private or was just removed."""
         try:
             return self._list(directory)
-        except (Denied, NoSuchFile):
+        except Denied, NoSuchFile:
             return {}
 
     def _assemble(self, listed: Files) -> list[CheckpointEntries]:

@@ -1,7 +1,5 @@
 """The progress line of a command that usually ends at once."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

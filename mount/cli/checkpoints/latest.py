@@ -1,7 +1,5 @@
 """`ckptfs latest`: prints the newest complete checkpoint. fs.checkpoints defines newest and complete."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -107,7 +105,7 @@ def latest(
                 found, doubt, skipped = _find_newest(run, relative, tier, on_progress, quiet=quiet)
         if behind and found is None:
             raise CkptfsError(f"the directory has no complete one, but {behind}")
-    except (_NoDirectory, NoSuchFile, run_dir.NoSuchMount):
+    except _NoDirectory, NoSuchFile, run_dir.NoSuchMount:
         raise
     except (CkptfsError, OSError) as error:
         reason = getattr(error, "strerror", None) or error

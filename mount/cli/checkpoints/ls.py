@@ -1,7 +1,5 @@
 """`ckptfs ls`: lists checkpoints, other directories and files, and says how safe each is."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import itertools

@@ -4,8 +4,6 @@ Invariants: no symlink is followed, and no path leaves the mount. New entries ge
 If a user cannot give them its group, they get a stricter mode.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Asks the worker for the facts about checkpoints that a listing does not show, such as rules and open files."""
 
-from __future__ import annotations
-
 import functools
 import os
 import posixpath

@@ -3,8 +3,6 @@
 Paths are relative to the run. Invariant: a large file of an unknown kind may be a save.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 Invariant: a pointer is wrong only if it names something like a checkpoint. Other small files name nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import itertools

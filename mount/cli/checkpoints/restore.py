@@ -1,7 +1,5 @@
 """`ckptfs restore`: restores a deleted checkpoint from the object store."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -3,8 +3,6 @@
 Invariant: after exit status 0, a new mount of the object store shows the same checkpoint as the newest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

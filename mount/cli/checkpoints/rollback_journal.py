@@ -8,8 +8,6 @@ Invariants:
 - A user other than root and the one who mounted changes only own files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ Invariants:
 - Only trackers are rewritten. Other pointers, such as `best`, mean one particular save, and get a warning.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -6,8 +6,6 @@ Invariants:
 - The keeper adds the saves that the job has deleted or overwritten, and that are still kept.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -4,8 +4,6 @@ Invariant: they include "safe" and "nothing" only if no file of the run is at ri
 save that the job will load is known to be complete.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Lets the mount ask the store whether it still has the checkpoints that a command is about to list."""
 
-from __future__ import annotations
-
 import os
 
 from mount.protocol.answers import ConfirmAnswer

@@ -1,7 +1,5 @@
 """`ckptfs report`: shows what checkpoints and failures cost, and how often to save."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

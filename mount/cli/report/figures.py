@@ -1,7 +1,5 @@
 """The figures of a report, from which its text, its JSON and its page are made."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The line of the report with which `ckptfs run` ends."""
 
-from __future__ import annotations
-
 import shlex
 
 from fs.errors import CkptfsError
@@ -24,7 +22,7 @@ def last_line(mount: RunDir, settings: Settings, end: JobEnd) -> str:
         answer = ask_worker(
             mount, HistoryRequest(is_final=True, closes=True, job_end=end), patience_s=PATIENCE_S
         )
-    except (CkptfsError, OSError):
+    except CkptfsError, OSError:
         return ""  # the result of the job does not depend on it
     runs = [run for run in join_runs(answer.runs) if run.seen_ns >= end.began_ns]
     if (run := busiest_run(runs, end.began_ns)) is None:

@@ -5,8 +5,6 @@ Invariants:
 - It is built as a tree of elements, so every name stays text.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from xml.etree.ElementTree import Element, tostring

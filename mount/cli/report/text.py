@@ -1,7 +1,5 @@
 """A report as text. No line has more than 80 columns, also in a pipe: reports go into mails and tickets."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Reads the history and the space of runs from a directory store that is not mounted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """The sentences and cells that the text and the page of a report share."""
 
-from __future__ import annotations
-
 import time
 
 from mount.cli.report.figures import CostReport, ReportedRun, SpaceRow

@@ -7,8 +7,6 @@ Invariants:
 With passthrough, reads and writes do not reach the worker, so they are not logged.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import time

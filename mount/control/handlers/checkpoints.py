@@ -1,7 +1,5 @@
 """Handlers of the commands about the last safe checkpoint: its facts, and rollback."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

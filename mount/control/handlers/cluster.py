@@ -1,7 +1,5 @@
 """Handlers of nodes, whatif and the rules of a cluster."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

@@ -1,7 +1,5 @@
 """Handler of the prefetch that `ckptfs run` asks for after a cold start (mount.node.start_prefetch)."""
 
-from __future__ import annotations
-
 import trio
 
 from mount.node.commands.job import Job

@@ -6,8 +6,6 @@ Invariants:
 - The drain of the last node tells the keeper that all users have finished. That of a supervisor which stops does not.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import partial

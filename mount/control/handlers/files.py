@@ -3,8 +3,6 @@
 Invariant: an error with one file is reported, and the command continues with the others.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Awaitable, Callable, Iterable

@@ -3,8 +3,6 @@
 Invariant: unlike a wait or a drain, it never tells the keeper that a save is finished. Ranks may hang inside one.
 """
 
-from __future__ import annotations
-
 import trio
 
 from fs.storage.directory.updated_files import updates_of

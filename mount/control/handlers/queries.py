@@ -1,7 +1,5 @@
 """Handlers of status, top and ls, and of the check of the store that precedes them."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 

@@ -4,8 +4,6 @@ Invariants: several files are read at once, and each is reported when it is done
 not in that source is reported as missing. If PATH is a single file, the files that it refers to are not checked.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """The handler of each command that users can send (mount.protocol.commands)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

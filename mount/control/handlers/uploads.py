@@ -1,7 +1,5 @@
 """Handlers of the commands that the publisher answers: unsaved, persist, policy, `ls --store` and restore."""
 
-from __future__ import annotations
-
 from mount.node.commands.job import Job
 from mount.node.commands.paths import key_of, walk
 from mount.node.node import Node

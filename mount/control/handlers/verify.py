@@ -1,7 +1,5 @@
 """The handler of verify."""
 
-from __future__ import annotations
-
 from fs.integrity.restore_drill import ExpectedFile
 from fs.types import Attr
 from mount.control.handlers.files import process_files

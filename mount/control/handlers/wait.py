@@ -5,8 +5,6 @@ Invariants:
 - It ends soon after its timeout, whatever does not answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import stat

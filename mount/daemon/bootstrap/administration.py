@@ -3,8 +3,6 @@
 Invariant: a recovery starts only on a voter, and only while this node finds no quorum or is the only voter.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

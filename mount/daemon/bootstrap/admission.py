@@ -3,8 +3,6 @@
 Invariant: the secret of a token goes only to a server of the authority that the token names.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio
@@ -69,7 +67,7 @@ class Applicant:
             raise StoreIsClosed(
                 f"cannot join without reading and writing the store: {error}"
             ) from None
-        except (NoGrant, JoinRefused):
+        except NoGrant, JoinRefused:
             raise
         except (CkptfsError, OSError) as error:
             raise SilentNode(f"{board.place}: {error}") from None

@@ -8,8 +8,6 @@ Invariants:
 - It writes AGENT_FILE in the run directory, for `ckptfs status`. That file has no secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

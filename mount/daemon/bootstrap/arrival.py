@@ -6,8 +6,6 @@ Invariants:
 - A node of the store's cluster starts also while the store is silent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import uuid

@@ -6,8 +6,6 @@ Invariants:
 - Certificates have the extensions that strict clients, such as Python 3.13, require.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections.abc import Sequence
@@ -73,7 +71,7 @@ class Authority(NamedTuple):
             parsed = x509.load_pem_x509_csr(request.encode())
             public, is_valid = parsed.public_key(), parsed.is_signature_valid
             alternatives = x509.SubjectAlternativeName(map(_alternative, dict.fromkeys(names)))
-        except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
             is_valid = False
         if not is_valid:
             raise InvalidPem("the signing request is not valid")
@@ -112,7 +110,7 @@ def key_hash(request: str) -> str:
     """Returns the SHA-256 of the public key in a signing request, in hexadecimal. Raises InvalidPem."""
     try:
         public = x509.load_pem_x509_csr(request.encode()).public_key()
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise InvalidPem("the signing request is not valid") from None
     form = serialization.PublicFormat.SubjectPublicKeyInfo
     return hashlib.sha256(public.public_bytes(serialization.Encoding.DER, form)).hexdigest()
@@ -171,7 +169,7 @@ def _alternative(name: str) -> x509.GeneralName:
 def _load_key(text: str) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
     try:
         key = serialization.load_pem_private_key(text.encode(), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, (ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey)):
         raise InvalidPem("not an unencrypted EC or RSA key in PEM format")
@@ -181,5 +179,5 @@ def _load_key(text: str) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
 def _load_certificate(text: str) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(text.encode())
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise InvalidPem("not a certificate in PEM format") from None

@@ -3,8 +3,6 @@
 Invariant: two databases count as different only at the same position in the log and with the same compaction.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

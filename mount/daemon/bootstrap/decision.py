@@ -10,8 +10,6 @@ Invariants:
 - A node that is cut off from the store decides nothing.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Invariants:
 - Local settings override those from the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

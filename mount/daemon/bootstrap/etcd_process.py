@@ -7,8 +7,6 @@ Invariants:
 - It inherits no ETCD_* or proxy variables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -7,8 +7,6 @@ Invariants:
 - The claim is renewed during a takeover, however long that takes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

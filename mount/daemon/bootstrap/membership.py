@@ -8,8 +8,6 @@ Invariants:
 - etcd starts as a new cluster once, on the first node. It drops the other members only in recovery.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterable

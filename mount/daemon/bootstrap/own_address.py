@@ -5,8 +5,6 @@ Invariants:
 - A copy of a state directory does not take the place of a member that still runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress
@@ -141,7 +139,7 @@ def _resolve(host: str) -> str:
     """Returns an IP address, because etcd does not listen on names."""
     try:
         return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise ConfigError(
             f"{host}: host name not found; pass --listen with an address, interface or subnet of this machine"
         ) from None

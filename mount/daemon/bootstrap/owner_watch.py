@@ -3,8 +3,6 @@
 Invariant: a write replaces only the record of the last `look`. Other nodes are asked after that record was read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -7,8 +7,6 @@ Invariants:
 - A member is replaced only if its lease has ended and it does not answer either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Invariants:
 - Private keys of nodes never cross the network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
@@ -115,7 +113,7 @@ async def receive(stream: trio.abc.ReceiveStream, kind: Any) -> Any:
             raise msgspec.DecodeError("incomplete or oversized message")
     try:
         return msgspec.json.decode(data, type=kind)
-    except (UnicodeError, RecursionError):
+    except UnicodeError, RecursionError:
         raise msgspec.DecodeError("not a valid message") from None
 
 

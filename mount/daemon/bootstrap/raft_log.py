@@ -9,8 +9,6 @@ Invariants:
 - A commit only adds one record. etcd verifies the checksums of all records when it opens the log.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ Invariants:
 - After an interruption, the recovery can be repeated. Until then, a new member with other data gets no vote.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
@@ -58,7 +56,7 @@ async def recover(
             await etcd.stop(RECOVERY_S)  # it completes its snapshots
             etcd.start()
             await _write(etcd, Etcd([address.endpoint], certificates=state.tls, is_pinned=True))
-    except (trio.TooSlowError, EtcdFailed):
+    except trio.TooSlowError, EtcdFailed:
         await etcd.stop()
         raise EtcdFailed(f"etcd did not recover: {etcd.last_words()}") from None
     remember_members(state.tls, [address])

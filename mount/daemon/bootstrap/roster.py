@@ -12,8 +12,6 @@ Invariants:
 - The etcd of an outdated generation, or of one that is not ready, counts as unavailable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

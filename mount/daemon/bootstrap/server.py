@@ -7,8 +7,6 @@ Invariants:
 - Connections, their duration and the table of addresses are bounded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import itertools

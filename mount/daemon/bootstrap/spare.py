@@ -6,8 +6,6 @@ Invariants:
 - The node is listed (roster.py) only while it has the copy and a lease. It keeps the copy while etcd is unreachable.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

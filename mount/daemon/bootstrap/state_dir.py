@@ -12,8 +12,6 @@ Invariants:
 - `discard` deletes only the names above.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

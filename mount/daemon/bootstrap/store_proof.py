@@ -13,8 +13,6 @@ Invariants:
 - A node of a job joins only the cluster of its own start, even if a later one has the same address and store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hmac
@@ -167,5 +165,5 @@ class StoreProof:
             return None
         try:
             return self._board.read(name)
-        except (FileNotFoundError, ObjectMissing):
+        except FileNotFoundError, ObjectMissing:
             return None

@@ -8,8 +8,6 @@ Invariants:
 - Each function can be repeated after an interruption.
 """
 
-from __future__ import annotations
-
 import stat
 import uuid
 from collections.abc import Iterator, Mapping

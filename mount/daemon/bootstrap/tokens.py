@@ -6,8 +6,6 @@ Invariants:
 - A cluster has one token at most.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

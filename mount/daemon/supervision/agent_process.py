@@ -5,8 +5,6 @@ Invariants:
 - The agent and its etcd form one process group. A new agent starts only after all of it has exited.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """Answers all requests with EIO while no worker can start, so that applications do not hang forever."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

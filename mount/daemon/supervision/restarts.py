@@ -1,7 +1,5 @@
 """Keeps the settings for the next workers, and the results of `ckptfs restart` and `ckptfs config reload`."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

@@ -5,8 +5,6 @@ Invariants:
 - Only a `stop_grace_s` that the user has set, or a second signal, ends that drain while it advances.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import math

@@ -1,7 +1,5 @@
 """Delivers signals through a descriptor, so that the supervisor's loop handles them like other events."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -8,8 +8,6 @@ Invariants:
 - It is in the supervisor's process group. Killing that group ends the mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

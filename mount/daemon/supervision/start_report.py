@@ -1,7 +1,5 @@
 """Reports the progress and the result of a start to `ckptfs mount` and to systemd."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -15,8 +15,6 @@ Invariants:
 - Releases on both sides may differ: keep these messages, and ignore unknown keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -4,8 +4,6 @@ Without NOTIFY_SOCKET it does nothing, and it never blocks. Child processes do n
 https://www.freedesktop.org/software/systemd/man/latest/sd_notify.html
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -14,8 +14,6 @@ Invariants:
 - It ends by itself when its supervisor has exited.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess
@@ -167,5 +165,5 @@ def _ask(*arguments: str) -> str:
             timeout=ANSWER_TIMEOUT_S,
             check=False,
         ).stdout.strip()
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""

@@ -1,7 +1,5 @@
 """Starts the worker processes of a mount and changes their roles. The supervisor decides when."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

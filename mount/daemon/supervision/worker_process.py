@@ -8,8 +8,6 @@ Invariants:
 - All workers are children of the supervisor, also forked ones: it is a subreaper, and their parent has exited.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Describes the nodes that have died in the last day, and have not returned."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Any
 

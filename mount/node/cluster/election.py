@@ -1,7 +1,5 @@
 """Knows the elected node, and does its work while this node is elected."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Delays open(2), fsync(2) and changes on a cluster node until the replicas allow them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -9,8 +9,6 @@ Invariants:
 - If all nodes stop, they stay until the store has all changes, because the elected node needs the quorum of etcd.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 

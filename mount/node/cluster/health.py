@@ -1,7 +1,5 @@
 """Describes the problems of a cluster node for the status and the log."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Container

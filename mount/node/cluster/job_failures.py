@@ -4,8 +4,6 @@ A node without power and one behind a broken link are equally silent. Only the j
 one, and fails or regroups without the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Reads the keeper's records in etcd, on any node."""
 
-from __future__ import annotations
-
 from fs.checkpoints.records import KeeperNotes, SeriesRecord, UnreadableRecord, unpack
 from fs.threads import run_in_thread
 from replicator.cluster.etcd import Etcd, EtcdError, Kv, Txn, below, follow

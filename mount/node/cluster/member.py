@@ -1,7 +1,5 @@
 """This node as a member of a cluster (--cluster), with an object store or without."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """The first parts of a cluster node: members, connections to them, the namespace and the election."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

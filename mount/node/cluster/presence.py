@@ -1,7 +1,5 @@
 """Describes this node to the other members, and passes their changes to its parts."""
 
-from __future__ import annotations
-
 import time
 
 import mount

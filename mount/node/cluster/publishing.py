@@ -6,8 +6,6 @@ Invariants:
 - The publishing node decides about objects that are missing from the store, because all nodes rely on its records.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from functools import partial

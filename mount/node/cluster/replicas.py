@@ -1,7 +1,5 @@
 """The parts of a cluster node that keep copies of files and of the last safe checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

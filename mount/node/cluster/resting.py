@@ -6,8 +6,6 @@ Invariants:
 - While the elected node answers, this sends no request to etcd.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 
@@ -57,7 +55,7 @@ class RestingSeries:
                     _has_late_sibling(record, records or []) or not await self._rests(record)
                 ):
                     return False
-        except (EtcdError, FsError):
+        except EtcdError, FsError:
             return False
         return records is not None and not self._has_unknown_names(directory)
 

@@ -8,8 +8,6 @@ Invariants:
   about the files of all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import trio

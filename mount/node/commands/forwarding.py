@@ -1,7 +1,5 @@
 """Sends commands to other nodes, for mount.node.coordinator."""
 
-from __future__ import annotations
-
 import trio
 
 from fs.storage.base import StoreError

@@ -1,7 +1,5 @@
 """A running command: its progress, its results and its errors."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -6,8 +6,6 @@ Invariants:
 - No path leads through a symlink or "..".
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterable
 

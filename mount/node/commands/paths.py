@@ -3,8 +3,6 @@
 Invariant: walking many files does not delay requests of the kernel.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import AsyncIterator
 

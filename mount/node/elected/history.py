@@ -3,8 +3,6 @@
 Invariant: users see their own runs, and those in directories that they may list.
 """
 
-from __future__ import annotations
-
 import stat
 
 from fs.checkpoints.records import replace
@@ -83,7 +81,7 @@ async def _may_see(node: Node, run: RunHistory) -> bool:
         return True
     try:
         attr, _ = await walk(node.vfs, b"/".join(map(name_of_part, run.directory.split("/"))))
-    except (CommandError, FsError):
+    except CommandError, FsError:
         return False
     if attr.uid == caller.get().uid:
         return False  # anybody can make a directory with the name of a deleted run

@@ -1,7 +1,5 @@
 """The publisher's answers to nodes that need names from the store."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

@@ -1,7 +1,5 @@
 """The keeper's answers about the last safe checkpoint."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The keeper's part of `ckptfs whatif RUN`."""
 
-from __future__ import annotations
-
 import posixpath
 
 from fs.writers.bursts import EndedBy

@@ -1,7 +1,5 @@
 """The publisher's answers about uploads. Only it knows all files."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from functools import partial

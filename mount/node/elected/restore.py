@@ -3,8 +3,6 @@
 Invariant: a deleted checkpoint is restored only if a rule retains it. Others may be about to leave the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import posixpath

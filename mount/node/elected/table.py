@@ -1,7 +1,5 @@
 """The function for each request that has a role in mount.protocol.commands."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -10,8 +10,6 @@ Invariants:
 - The bytes that are already charged to a job are never overestimated. A new worker assumes none.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import OrderedDict

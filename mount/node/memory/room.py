@@ -5,8 +5,6 @@ Invariants:
 - The room for the index, etcd and the logs is allocated in advance, so a program that fills /dev/shm cannot take it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -9,8 +9,6 @@ Invariants:
   using. The publisher answers at once for new directories, and for those in which jobs save.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

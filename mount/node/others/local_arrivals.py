@@ -1,7 +1,5 @@
 """Implements writeback.others.arrivals.MountNames for a single mount, whose kernel caches names and attributes."""
 
-from __future__ import annotations
-
 import stat
 import time
 

@@ -3,8 +3,6 @@
 Invariant: it changes nothing in the store, and looks at no more than MAX_KEYS entries of a directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque

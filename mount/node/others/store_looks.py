@@ -7,8 +7,6 @@ Invariants:
 - The files that a data loader opens crowd out no missing name and no listing.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import stat

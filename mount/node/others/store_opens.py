@@ -11,8 +11,6 @@ Invariants:
 - A call that changes an uploaded file compares it first, but goes on after COMPARE_S (mount.node.others.store_waits).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

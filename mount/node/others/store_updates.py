@@ -6,8 +6,6 @@ The worker sees neither the locks of a single mount, nor whether a file serves a
 - Any other file that is changed right after a read counts only beside another job, because a user takes no lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import OrderedDict, deque

@@ -4,8 +4,6 @@ A comparison can end with a notification to the kernel, which waits for the lock
 needs a limit. In a job, the time that the store takes to answer does not count towards it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Their keys are those of `ckptfs status --json`, so none may be renamed or removed.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast

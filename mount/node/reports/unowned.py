@@ -3,8 +3,6 @@
 Invariant: the cost does not depend on the size of the bucket. One listing and a few HEAD requests examine its top.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

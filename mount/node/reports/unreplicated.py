@@ -1,7 +1,5 @@
 """Reports the files of a cluster that are on fewer nodes than configured."""
 
-from __future__ import annotations
-
 import contextlib
 
 from mount.node.copies import REPLICATED

@@ -1,7 +1,5 @@
 """Reports the changes that the object store lacks, as far as this node knows them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

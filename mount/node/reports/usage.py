@@ -5,8 +5,6 @@ Invariants:
 - It ends after COUNT_S, and then says that it is incomplete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from collections.abc import Container

@@ -8,8 +8,6 @@ Invariants:
 - A job releases its own claim only if its database has the ID, and all nodes have unmounted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -8,8 +8,6 @@ Invariants:
 - A free lock proves the end of a start only if that had mounted before the lock was tried.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

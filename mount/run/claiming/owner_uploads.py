@@ -1,7 +1,5 @@
 """Follows the uploads of the job that has the mount, from another job. Slow to import."""
 
-from __future__ import annotations
-
 import math
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 Invariant: the kernel answers a connection, so a busy or suspended process does not look like a firewall.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

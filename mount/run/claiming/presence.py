@@ -10,8 +10,6 @@ Invariants:
 - Once the command runs, a store that hangs blocks only the thread of this module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

@@ -8,8 +8,6 @@ Invariant: one note has all findings of a node, and the first node waits for all
 result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket
@@ -47,7 +45,7 @@ def survey_nodes(meeting: Meeting, run: RunDir, settings: Settings, obstacle: st
     """Returns an empty survey, except on the first node. *obstacle*: of this node. Raises CkptfsError, OSError."""
     try:
         is_free, place = places.is_free(run), place_of(run)
-    except (CkptfsError, OSError):
+    except CkptfsError, OSError:
         if not obstacle:
             raise
         is_free, place = True, secrets.token_hex(8)  # it has no runtime directory

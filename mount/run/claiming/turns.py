@@ -5,8 +5,6 @@ Invariants:
 - A start gives up the mount only for one that has shown a sign of life. A killed job must not slow its successor.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection
 from typing import NamedTuple

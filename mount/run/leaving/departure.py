@@ -3,8 +3,6 @@
 Invariant: the last node whose daemons end releases the store, unless the upload has failed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -6,8 +6,6 @@ Invariants:
 - After a signal, the exit waits for the commands that have got one too: they may be making their last save.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

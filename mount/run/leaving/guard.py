@@ -1,7 +1,5 @@
 """The guard: a process that uploads and unmounts if `ckptfs run` itself is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

@@ -1,7 +1,5 @@
 """Lets a node whose command has ended wait for the commands of the other nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

@@ -4,8 +4,6 @@ Invariant: the upload is left only if all remaining commands have failed, and no
 preemption, the next start may get other nodes.
 """
 
-from __future__ import annotations
-
 import time
 
 from mount.run.meeting.meeting import Stage

@@ -8,8 +8,6 @@ Invariants:
 - A node that has reported the signal through the store is alive, and may be making its last save.
 """
 
-from __future__ import annotations
-
 import time
 
 from fs.checkpoints.names import recognise

@@ -5,8 +5,6 @@ Invariants:
 - A member of etcd stays until then too: another node may have an only copy, which has no name without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -6,8 +6,6 @@ Invariants:
   only if the job is shorter, or if leftovers fill most of the memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import subprocess

@@ -6,8 +6,6 @@ Invariants:
 - The store of another job may hang, so its path is resolved only if its recorded inode is that of this store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

@@ -12,8 +12,6 @@ Invariants:
 - A signal leaves no note: all nodes get it, or the launcher replaces this one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

@@ -17,8 +17,6 @@ Invariants:
 - The board is listed before a note is read: NFS then drops its cached answer that the file does not exist.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import hashlib

@@ -1,7 +1,5 @@
 """Chooses where the nodes of a step meet: in the store, in the home directory, or a single node in its memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

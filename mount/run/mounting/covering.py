@@ -1,7 +1,5 @@
 """Prepares the directory of `--over`, and warns of programs that fail in its user namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -10,8 +10,6 @@ Invariants:
   only to complete an interrupted upload.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

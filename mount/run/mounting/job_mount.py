@@ -4,8 +4,6 @@ Invariant: files of an earlier start that the object store lacks are used again 
 kept under another name (mount.run.leftovers.leftovers).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

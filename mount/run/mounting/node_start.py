@@ -6,8 +6,6 @@ Invariants:
 - A store that does not answer has no other owner. The start waits for it, as for etcd and other nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -182,7 +180,7 @@ class NodeStart:
                     answer = ask_worker(run, CheckpointsRequest(b""), lambda _: look(KEEPER))
                     if not (answer.is_offline or answer.is_keeper_silent):
                         return
-                except (CommandError, NodeFailed):
+                except CommandError, NodeFailed:
                     raise
                 except CkptfsError:
                     pass  # the worker is paused, or being replaced

@@ -1,7 +1,5 @@
 """Finds out why this node cannot mount over a directory. Each answer has the cause and the remedy, or is ""."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

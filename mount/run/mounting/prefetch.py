@@ -3,8 +3,6 @@
 Invariant: the job never waits for it, and a failure only ends it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

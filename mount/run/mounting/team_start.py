@@ -14,8 +14,6 @@ Invariants:
 - A node gives up its RAM only when the store has a later owner.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

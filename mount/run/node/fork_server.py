@@ -8,8 +8,6 @@ Invariants:
 - It takes no signal. When the socket closes, it stops its command, waits for it, and exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import json

@@ -1,7 +1,5 @@
 """What a start notes in its run directory for whoever finds its RAM, and the job that uploads that RAM."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ An orderly unmount hands the node's duties and its member of etcd to the other n
 end, that only takes time, and leaves the next start one copy of etcd's database in place of three.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

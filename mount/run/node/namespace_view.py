@@ -7,8 +7,6 @@ Invariants:
 - Tasks that start in one user namespace also run their commands in one: ranks open each other's memory and descriptors.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -3,8 +3,6 @@
 Notices of a wait are not held back. A start that fails prints its remarks too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -5,8 +5,6 @@ Invariants:
 - Only one `ckptfs run` at a time uses a name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

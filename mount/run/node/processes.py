@@ -6,8 +6,6 @@ Invariants:
 - The command does not outlive this process: it would write to the directory below the mount.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno
@@ -253,7 +251,7 @@ def guarded(module: str, argument: str, lock_fd: int) -> Iterator[None]:
     ) as guard:
         try:
             yield
-        except (CkptfsError, OSError):
+        except CkptfsError, OSError:
             guard.communicate(b"\n")
             raise
         guard.communicate(b"\n")

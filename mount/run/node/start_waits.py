@@ -6,8 +6,6 @@ Invariants:
   loses nothing at any point of a start (mount.run.restart.surviving).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -3,8 +3,6 @@
 Invariant: the files of a mount with an object store are erased only if the store has all that the rules allow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -53,7 +51,7 @@ def erase_if_uploaded(run: RunDir) -> bool:
     try:
         if run.has_data() and not _is_uploaded(run):
             return False
-    except (CkptfsError, OSError):
+    except CkptfsError, OSError:
         return False
     erase(run)
     return True

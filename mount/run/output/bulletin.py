@@ -6,8 +6,6 @@ Invariants:
 - A job that has lost the store replaces and removes no note.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

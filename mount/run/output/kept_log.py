@@ -5,8 +5,6 @@ Invariants:
 - A store that hangs delays the end of the job by at most PATIENCE_S.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -7,8 +7,6 @@ Invariants:
   names an event, so each recovery is news.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

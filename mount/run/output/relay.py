@@ -6,8 +6,6 @@ Invariants:
   problem. Without etcd, each node prints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The lines with which `ckptfs run` starts and ends."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -8,8 +8,6 @@ Invariants:
 - A file that both sides have changed is the store's. Its pending version gets a name beside it.
 """
 
-from __future__ import annotations
-
 import itertools
 import stat
 import time

@@ -6,8 +6,6 @@ Invariants:
 - Nothing here changes a user's file in the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Decides from the RAM of a step's nodes how it starts. Pure."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Invariants:
 - A silent etcd or node is waited for. Only the end of a process is a failure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

@@ -6,8 +6,6 @@ Invariants:
 - Only the contents of changed files are read. Nothing here changes a user's file in the store.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import stat

@@ -8,8 +8,6 @@ Invariants:
 - The database of an earlier member of etcd stays in EARLIER_STATE until all nodes have mounted again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

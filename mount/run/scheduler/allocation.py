@@ -1,7 +1,5 @@
 """Finds the job of a scheduler to which this process belongs."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Reads the place of this process in a job from flags and from the variables of its launcher. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

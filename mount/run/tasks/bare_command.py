@@ -5,8 +5,6 @@
 Invariant: a node that has failed waits for no other. So its note stays, until a later failure finds it old.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Sequence

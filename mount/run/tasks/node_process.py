@@ -7,8 +7,6 @@ Invariants:
 - A task that arrives after the last command has ended gets no answer. It starts the next node process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

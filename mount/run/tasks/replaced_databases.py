@@ -6,8 +6,6 @@ command would go on writing to a file without a name.
 Invariant: a file is kept open here only after it has lost its name. NFS could not remove its directory otherwise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

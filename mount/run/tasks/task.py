@@ -7,8 +7,6 @@ Invariants:
 - A task exits when the node process lets it: the launcher may then kill all processes of the job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math
@@ -91,7 +89,7 @@ def _meeting_place() -> Path:
     """Tasks without a usable runtime directory still meet, and may then run without a mount."""
     try:
         return places.tasks_directory()
-    except (CkptfsError, OSError):
+    except CkptfsError, OSError:
         return places.default_mountpoint("")
 
 

@@ -5,8 +5,6 @@ Invariants:
 - A task whose command has failed exits while others run, under the conditions of mount.run.leaving.early_exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

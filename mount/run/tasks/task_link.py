@@ -5,8 +5,6 @@ Invariants:
 - Of the tasks that find no node process, exactly one gets the listening socket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -117,7 +115,7 @@ def _connected(path: Path) -> socket.socket | None:
     try:
         with short_address(path) as address:
             link.connect(address)
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         link.close()
         return None
     return link

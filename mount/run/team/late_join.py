@@ -5,8 +5,6 @@ Invariants:
 - A node is admitted under a new name, so no note or lease of its predecessor is taken for its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

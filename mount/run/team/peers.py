@@ -3,8 +3,6 @@
 Invariant: it asks the worker in a thread, so a silent worker or etcd delays neither signals nor the end of the job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -13,8 +13,6 @@ Invariants:
 - A dropped node stops its daemons and its command, and erases nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -161,7 +159,7 @@ class QuorumWatch:
             return False
         try:
             owner = read_owner(claim.store)
-        except (StoreRefused, ObjectMissing, msgspec.DecodeError):
+        except StoreRefused, ObjectMissing, msgspec.DecodeError:
             return False
         except StoreError:
             self._locked_looks = 0  # the other nodes cannot read the board either

@@ -4,8 +4,6 @@ That holds when the commands of all other nodes have ended. It also holds for an
 them, but may wait in a save. A node behind a broken link still writes notes to the board: alive.SESSION.NODE+N.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

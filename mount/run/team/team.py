@@ -5,8 +5,6 @@ Invariants:
 - A pause makes no node count as dead, unless the user has set `lease_s`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading
@@ -66,7 +64,7 @@ class Team:
                 self._failed_before = meeting.at(Stage.FAILED)
             else:
                 TeamStart(meeting, mount).run(greet)
-        except (CkptfsError, OSError):
+        except CkptfsError, OSError:
             self.fail()
             with contextlib.suppress(CkptfsError, OSError):
                 # after a cold start, a cluster has no files

@@ -3,8 +3,6 @@
 Invariant: it starts no etcd, unless its settings ask for a cluster or its RAM is that of one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 
@@ -29,7 +27,7 @@ class TeamOfOne(Team):
     def start(self, greet: Callable[[], None]) -> None:
         try:
             start_alone(self._mount)
-        except (CkptfsError, OSError):
+        except CkptfsError, OSError:
             with contextlib.suppress(CkptfsError, OSError):
                 self._mount.close(erase=False)
             raise

@@ -1,7 +1,5 @@
 """Uploads what is left of a job."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

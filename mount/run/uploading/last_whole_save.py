@@ -4,8 +4,6 @@
 again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from posixpath import dirname
 

@@ -7,8 +7,6 @@ Invariants:
 - None is killed while one of them may be writing weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Estimates when the uploads of a job end, and whether that is within its time limit. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Any

@@ -5,8 +5,6 @@ Invariants:
 - If the store refuses, or all parts answer and nothing moves, the wait ends after the plain `umount_drain_s`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

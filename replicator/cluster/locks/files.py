@@ -6,8 +6,6 @@ Invariant: the first lock publishes the name of a new file, as O_EXCL does, and 
 first, the new file becomes an older version of that node's file, provided that its creator could have opened that.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from weakref import WeakValueDictionary

@@ -7,8 +7,6 @@ Invariants:
 - In a conflict, the version that loses is copied below .ckptfs-aside first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

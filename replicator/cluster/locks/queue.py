@@ -15,8 +15,6 @@ Invariants:
 - While etcd is unreachable, a claim waits only if another node was ahead a moment before, and for a limited time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -5,8 +5,6 @@ A version that another node has read has checksums, so an open for writing compu
 Invariant: the checksums of a node id that has lost its name are noted in the index, until its row is deleted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from dataclasses import replace

@@ -9,8 +9,6 @@ Invariants:
 - Files that this node stores (*arena* is one of their holders) are never dropped.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

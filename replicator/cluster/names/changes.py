@@ -10,8 +10,6 @@ Invariants:
 - The transaction that changes or deletes a file also notifies the nodes that store it.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Invariant: while etcd answers, a close discards another node's edit only with a 
 aside if it can be read.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ Invariants:
 - A request that the kernel sends again after a crash of the worker is not executed twice.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import stat

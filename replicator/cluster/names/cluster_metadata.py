@@ -3,8 +3,6 @@
 Invariant: `run` settles all changes that were made while etcd was unreachable before the catalog asks etcd again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -6,8 +6,6 @@ Invariants:
   close.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import AsyncIterator
@@ -166,7 +164,7 @@ class Edits:
         try:
             with self._open_files.arena.opened(node, os.O_RDONLY) as fd:
                 digests, _ = await run_in_thread(hash_file, fd, recorded.size)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return None
         return digests.blocks != known[0].blocks
 

@@ -6,8 +6,6 @@ Invariants:
   (replicator.cluster.names.transactions).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar, TypeVarTuple
 

@@ -1,7 +1,5 @@
 """Publishes new files, new versions and changed attributes in etcd."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import stat

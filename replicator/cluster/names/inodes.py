@@ -14,8 +14,6 @@ Invariants:
 - The record cache and the mount's database change in one transaction, so they always match.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Adds the rows of a node's journal of writers (fs.writers.journal) to transactions that it sends anyway."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from fs.writers.journal import Journal

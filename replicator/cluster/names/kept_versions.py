@@ -7,8 +7,6 @@ A sparse file counts as small if little of it is filled.
 Invariant: bounded memory. Only the last MAX_KEPT small versions are kept.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import OrderedDict, deque

@@ -5,8 +5,6 @@ Such an open gets ESTALE, so the kernel looks up the path and repeats it, but on
 Invariant: no listing fails the repeated open, also if it comes between that lookup and the open.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections import OrderedDict

@@ -7,8 +7,6 @@ Invariants:
   states that etcd has had.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection
 from weakref import WeakValueDictionary
 

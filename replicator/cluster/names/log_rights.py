@@ -13,8 +13,6 @@ Invariants:
 - No right exists beside a node of a release that does not recall them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

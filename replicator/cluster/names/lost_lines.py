@@ -1,7 +1,5 @@
 """Reports files that have lost lines or other changes, in the mount's log and in `ckptfs status`."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import OrderedDict

@@ -10,8 +10,6 @@ Invariants:
 - A log to which this node has the right is not read. That of another node is recalled before a program sees it.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Collection, Iterable, Mapping

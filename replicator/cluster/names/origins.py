@@ -7,8 +7,6 @@ Invariant: an origin names the arena of its version. An earlier release leaves t
 next version, which then has no origin.
 """
 
-from __future__ import annotations
-
 import enum
 
 from replicator.cluster.names.versions import ARENA_BITS, arena_of

@@ -12,8 +12,6 @@ Invariants:
   store then shows whether names are still missing (replicator.cluster.names.store_names).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -10,8 +10,6 @@ Invariants:
   fsync has waited yield only to writers, and last.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -6,8 +6,6 @@ Invariants:
 - Everything passes through etcd, so the two nodes need not reach each other.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -21,8 +21,6 @@ Invariants:
   them.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Callable, Iterable

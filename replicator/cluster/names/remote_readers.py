@@ -8,8 +8,6 @@ Invariants:
 - The versions are recorded in the index. A new worker keeps them until their readers had time to repeat their requests.
 """
 
-from __future__ import annotations
-
 import stat
 import time
 from collections.abc import Container, Iterable

@@ -17,8 +17,6 @@ Invariants:
   old history. Each node then adds only what was written after the fork, unless etcd has a later change of it.
 """
 
-from __future__ import annotations
-
 import logging
 import uuid
 from typing import Protocol

@@ -11,8 +11,6 @@ Invariants:
 - Reading ahead pauses when few of its answers are used.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -9,8 +9,6 @@ Invariants:
 - A store that does not answer proves nothing. It is left out for `SILENT_S`, so that saving goes on.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

@@ -13,8 +13,6 @@ Invariants:
 - Nodes of 0.8.0 send no notices, and get none. Their changes and their answers can be *cache_s* late.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

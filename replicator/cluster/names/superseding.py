@@ -1,7 +1,5 @@
 """Turns a cached version into a previous copy when another node replaces it (cluster.names.previous_logs)."""
 
-from __future__ import annotations
-
 from fs.cache.open_files import OpenFiles
 from fs.metadata.database import Index
 from fs.types import Attr, InodeNumber

@@ -10,8 +10,6 @@ Invariants:
 - A change that would disturb the right of a node to a log recalls it first (replicator.cluster.names.recalls).
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import random

@@ -7,8 +7,6 @@ Invariants:
 - Changes that etcd lacks, and files that this node stores or uses, are never dropped.
 """
 
-from __future__ import annotations
-
 import logging
 import stat
 from collections.abc import Collection

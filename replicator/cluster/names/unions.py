@@ -4,8 +4,6 @@ Invariant: if etcd has published a union whose worker has died, the next worker 
 its lines again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

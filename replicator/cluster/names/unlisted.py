@@ -8,8 +8,6 @@ Invariants:
 - A directory that was made in the mount has no mark, and costs nothing here.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from fs.types import InodeNumber

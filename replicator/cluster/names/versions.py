@@ -4,8 +4,6 @@ Invariant: no two versions of a file are equal, even if their writers cannot rea
 the larger number.
 """
 
-from __future__ import annotations
-
 import time
 
 ARENA_BITS = 20  # lower bits of a version; the number of an arena

@@ -9,8 +9,6 @@ Invariants:
 - Only nodes with running calls use memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -10,8 +10,6 @@ Invariants:
 - After a send that was cancelled or failed, the connection must be closed.
 """
 
-from __future__ import annotations
-
 import os
 
 import trio

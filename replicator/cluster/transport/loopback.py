@@ -6,8 +6,6 @@ from each side and the addresses of both ends, so a program in the middle cannot
 The client sends its nonce, the server its nonce and proof, and the client its proof. Then messages follow as over TLS.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import socket

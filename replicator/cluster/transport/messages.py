@@ -14,8 +14,6 @@ A frame consists of MAGIC, the length of the message, its XXH3-64 checksum, and 
 follow the bytes that it announces.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from typing import Annotated, cast, get_args

@@ -6,8 +6,6 @@ Invariants:
 - The publishing node begins and completes the multipart upload, so this node makes no object visible.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from functools import partial
 

@@ -16,8 +16,6 @@ Invariants:
 Keys of replicas have the form NODE/INODE/VERSION after a NUL byte, with which keys of objects never begin.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket
@@ -465,7 +463,7 @@ class PeerClient:
         """Returns whether a node accepts a new connection. It need not be a member."""
         try:
             PeerConnection(address, self._ours, node, self._credentials).close()
-        except (OSError, ProtocolError):
+        except OSError, ProtocolError:
             return False
         return True
 

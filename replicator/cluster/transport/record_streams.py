@@ -7,8 +7,6 @@ Invariants:
 - Buffers belong to threads, so an idle connection has none.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import select

@@ -10,8 +10,6 @@ Invariants:
 - A key encrypts at most RECORDS_PER_KEY records. The next key is derived from it.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 

@@ -5,8 +5,6 @@ Invariants:
 - A mount starts only with a certificate that other nodes accept.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import ssl

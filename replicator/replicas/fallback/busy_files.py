@@ -9,8 +9,6 @@ Invariants:
 - A file that its holders keep up with gets none. The larger a file, the longer the pause between two snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

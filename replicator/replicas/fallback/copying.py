@@ -9,8 +9,6 @@ Invariants:
   pause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

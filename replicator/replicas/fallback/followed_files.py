@@ -13,8 +13,6 @@ Invariants:
 - The larger a file, the longer the pause between two steps, because both nodes compute the checksums of all of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -9,8 +9,6 @@ Invariants:
 - A lost version that returns is published again, unless another node has written the file or opened it for writing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection

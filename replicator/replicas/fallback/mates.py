@@ -1,7 +1,5 @@
 """Finds the other files of a lost file's save in the record of its writer: they can lie in any directory."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from fs.threads import in_slices

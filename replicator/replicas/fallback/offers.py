@@ -3,8 +3,6 @@
 Invariant: a holder or a store that does not answer is an error. It may have the newest contents.
 """
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 

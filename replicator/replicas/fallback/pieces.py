@@ -1,7 +1,5 @@
 """Checksums of the small pieces of a file. Two nodes compare them to find the bytes that have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

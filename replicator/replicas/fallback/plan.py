@@ -8,8 +8,6 @@ Invariants:
 - The keeper alone brings back checkpoints that it knows by name: they can span directories and nodes.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

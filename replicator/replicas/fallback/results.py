@@ -7,8 +7,6 @@ Invariants:
 - A job that writes the same name again is saving. The keeper can undo that save, so it does not wait.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import OrderedDict

@@ -11,8 +11,6 @@ Invariants:
   nodes cannot, so a warning names them.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

@@ -4,8 +4,6 @@ Invariant: no call fails, and none waits for a holder that is full, or has faile
 file, and the copy goes on in the background.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

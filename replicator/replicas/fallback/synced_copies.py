@@ -10,8 +10,6 @@ Invariants:
 - Between two replicas, the cost of a patch follows the changed bytes, not the size of the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -3,8 +3,6 @@
 Invariant: a holder that waits for the next version of a file from a live node sends no request to etcd.
 """
 
-from __future__ import annotations
-
 import trio
 
 from fs.threads import in_slices

@@ -6,8 +6,6 @@ Invariants:
 - Nodes of a release without held versions get no orders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections import Counter, defaultdict

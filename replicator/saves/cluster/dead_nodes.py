@@ -1,7 +1,5 @@
 """Remembers for a day which nodes have died, for `ckptfs nodes` and `ckptfs report`. Only the keeper writes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from fs.checkpoints.records import pack

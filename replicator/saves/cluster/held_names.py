@@ -3,8 +3,6 @@
 They serve only to name and free the files of a job whose etcd has ended (mount.run.leftovers.leftover_files).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 

@@ -6,8 +6,6 @@ Invariants:
   large files of the same writer.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

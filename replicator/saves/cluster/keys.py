@@ -22,8 +22,6 @@
 Without the last part, the functions below return the common beginning of all such keys.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TypeVar
 

@@ -7,8 +7,6 @@ Invariants:
   the old record or the new one. Parts without a head are deleted with the next head, or by the next keeper.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import xxhash

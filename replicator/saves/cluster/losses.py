@@ -5,8 +5,6 @@ Invariants:
 - An arena stays in the record of members until its loss is handled, so the next keeper handles it if this one dies.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection
 

@@ -7,8 +7,6 @@ Invariants:
 - An ending follows the files of its writers. The keeper would otherwise recover a save without its torn file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

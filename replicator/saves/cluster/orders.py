@@ -7,8 +7,6 @@ Invariants:
   because a node would release it between two writes.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping

@@ -6,8 +6,6 @@ Invariants:
 - News ends with the lease of its node, so it does not reach the next cold start on the same etcd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Invariants:
 - A failure is only logged: the job then reads the file as usual.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 

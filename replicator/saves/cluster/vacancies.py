@@ -7,8 +7,6 @@ Invariants:
 - A new node reads one list and a bounded number of other keys, however many nodes were lost.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Follows the journals of writers of all nodes in etcd, for the keeper."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Container
 

@@ -5,8 +5,6 @@ The store has that file long before the weights. So the mark of the series tells
 Invariant: a file counts only if its writer, or a fork of it, has gone on to the weights, so an edit by a user stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fs.checkpoints.habit import opening_files

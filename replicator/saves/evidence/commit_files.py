@@ -3,8 +3,6 @@
 Invariant: the names count as well as the record of writers, because any process may write such a file.
 """
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Iterable
 

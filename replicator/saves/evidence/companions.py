@@ -9,8 +9,6 @@ next save overwrites such an *unproven* one, so its files are kept in the same w
 Invariant: a checkpoint loses its companions when its job has saved twice without its series.
 """
 
-from __future__ import annotations
-
 import itertools
 from weakref import WeakKeyDictionary
 

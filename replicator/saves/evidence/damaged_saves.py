@@ -8,8 +8,6 @@ Invariants:
 - The damage ends when the missing files have names again, or the job replaces or deletes the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from fs.checkpoints.records import SavedFile, WholeSave, replace

@@ -5,8 +5,6 @@ Invariants:
 - Saves under unknown numbered names belong to no series. A series without files, "run/?", takes their place.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections import defaultdict
 from collections.abc import Collection, Iterable

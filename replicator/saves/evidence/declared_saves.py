@@ -3,8 +3,6 @@
 Invariant: the record of writers decides. The names answer only where it is silent, as on a new mount.
 """
 
-from __future__ import annotations
-
 from fs.checkpoints.completeness import is_final_marker
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import SavedFile

@@ -4,8 +4,6 @@ Invariant: an editor explains a file only if the version with which it began is 
 would vouch for half a save of an earlier mount.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from fs.checkpoints.records import SavedFile

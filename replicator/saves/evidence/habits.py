@@ -9,8 +9,6 @@ Invariants:
 - Series that one pointer names are one series.
 """
 
-from __future__ import annotations
-
 import re
 
 from fs.checkpoints.learning import SeriesLearner

@@ -6,8 +6,6 @@ could not take both back.
 Invariant: a part waits only for those that were saved with its last safe checkpoint, and only until its next save.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fs.checkpoints.learning import without_part

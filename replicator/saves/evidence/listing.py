@@ -3,8 +3,6 @@
 Invariant: only the newest checkpoints are read, and the contents of each version only once.
 """
 
-from __future__ import annotations
-
 import posixpath
 import stat
 from collections import defaultdict
@@ -260,7 +258,7 @@ class SeriesReader:
                 with scope:
                     limiter = self._limiter
                     return await run_in_thread(use, read, limiter=limiter, abandon_on_cancel=True)
-            except (StoreError, OSError):
+            except StoreError, OSError:
                 continue
             finally:
                 self._reads.remove(scope)

@@ -6,8 +6,6 @@ Invariants:
 - Files in a numbered checkpoint belong to that, however they were written.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Invariant: a partial copy is not complete, so the save before it stays. That is no proof for a recovery.
 """
 
-from __future__ import annotations
-
 import posixpath
 
 from fs.checkpoints.completeness import missing_shards

@@ -4,8 +4,6 @@ A new mount has no record of writers, so the record and the manifest of a series
 step with it, and `whole_ns`: the time of the last save of which the store has had all parts.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

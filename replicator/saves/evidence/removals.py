@@ -1,7 +1,5 @@
 """Tells a run that a user has removed from one whose job deletes before it saves. That keeps its checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from fs.checkpoints.names import is_staged

@@ -1,7 +1,5 @@
 """Gathers the facts about a job's files for saves.recovery_rules.last_save and replicator.saves.recovery_rules.undo."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable, Iterable
 

@@ -4,8 +4,6 @@ Invariant: the proof has two parts. A process of the save has died with the file
 zeros where that of the save before has data. So a dead reader and a sparse file prove nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 

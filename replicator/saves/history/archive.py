@@ -5,8 +5,6 @@
 Newer events travel in the manifest that each save writes anyway. So the loss of all nodes loses no durable save.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

@@ -1,7 +1,5 @@
 """Marks the saves of a history that the keeper has undone, or takes for incomplete."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from fs.checkpoints.records import RecoveryReport, SavedFile, replace

@@ -7,8 +7,6 @@ Invariants:
 - Lost time is training: it has neither the time of saves, nor any time in which no job ran.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ Invariants:
 - The time between the files of two jobs is in no save.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import statistics

@@ -6,8 +6,6 @@ Invariants:
   forgets all its events before some time, so that its rate of failures stays true.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterable

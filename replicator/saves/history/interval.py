@@ -4,8 +4,6 @@ The model is that of Young and Daly: failures come at random, at a constant rate
 save. The time for a restart does not move the optimum, and is left out.
 """
 
-from __future__ import annotations
-
 import math
 
 MIN_FAILURES = 3  # fewer give no rate

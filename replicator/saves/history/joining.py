@@ -1,7 +1,5 @@
 """Joins the directories that are one run: run/actor/ and run/critic/, it100/ and it200/, or restarts. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import statistics
 from collections import defaultdict

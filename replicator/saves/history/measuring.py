@@ -5,8 +5,6 @@ Invariants:
 - A window holds the last three saves and a few that overlap them, so the cost of a save does not grow with the history.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@ Invariants:
 - Time counts only while a job is known to run. If no node has seen a death, its time is the last sign of life.
 """
 
-from __future__ import annotations
-
 import signal
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Finds the directory of the run, and the step, in the names of files. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Notes when saves become the safe checkpoints of the replicas and of the store."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

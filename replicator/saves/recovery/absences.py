@@ -7,8 +7,6 @@ Invariants:
 - The versions that a node has closed while it was away are known by its own clock, so later ones are never affected.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable, Mapping
 

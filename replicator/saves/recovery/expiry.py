@@ -6,8 +6,6 @@ Invariants:
   numbers ignored, in a complete checkpoint. That needs no record of the recovery, so it holds on a new mount too.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 

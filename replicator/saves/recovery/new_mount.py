@@ -3,8 +3,6 @@
 Invariant: afterwards all parts are of one save, or nothing moves.
 """
 
-from __future__ import annotations
-
 from fs.checkpoints.records import Restoration, replace
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.parts import apart_from, is_committed_above

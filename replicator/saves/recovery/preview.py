@@ -3,8 +3,6 @@
 Invariant: it pretends the failure to the function that plans recoveries, and changes nothing.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Collection
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Invariants:
 - A recovery relies on no object that a running request may replace. While it runs, no such request begins.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection, Container, Sequence

@@ -5,8 +5,6 @@ Invariants:
 - A warning names a version of a file, and ends with it. Until then `status` does not call that save safe.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator

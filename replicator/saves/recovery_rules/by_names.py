@@ -10,8 +10,6 @@ Invariants:
 - If no whole checkpoint can be named, nothing changes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple

@@ -7,8 +7,6 @@ Invariants:
 - A format check that objects to the precedent too is wrong about this job.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import posixpath

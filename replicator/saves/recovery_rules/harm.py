@@ -8,8 +8,6 @@ Invariants:
   A declared save has exact borders, and needs none of that.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 from collections import Counter, defaultdict

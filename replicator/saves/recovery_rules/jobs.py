@@ -7,8 +7,6 @@ Invariants:
 - Workers that share one counter (text_3.bin, text_4.bin) are no ranks, unless one `commit` ends their saves.
 """
 
-from __future__ import annotations
-
 import bisect
 import enum
 import functools

@@ -6,8 +6,6 @@ Invariants:
 - A finished export stays, even if the save around it is undone.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Invariant: fixed names that are usually saved together go back together. replica
 restores all of them, or none: a torn file that fails loudly is better than a mixture that loads.
 """
 
-from __future__ import annotations
-
 import posixpath
 
 from fs.checkpoints.learning import without_part

@@ -6,8 +6,6 @@ Invariants:
   one job that a partition has divided write different names, and all of these stay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave

@@ -7,8 +7,6 @@ Invariants:
 - A file that another process has written or deleted since stays as it is. Nothing is deleted.
 """
 
-from __future__ import annotations
-
 import functools
 import posixpath
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence

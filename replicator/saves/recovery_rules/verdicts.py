@@ -6,8 +6,6 @@ Invariants:
 - Habits never break a declared save. They can only give its verdict a doubt, so that `ckptfs status` claims less.
 """
 
-from __future__ import annotations
-
 import posixpath
 from functools import partial
 

@@ -6,8 +6,6 @@ Invariants:
 - Only an upload without parts is aborted. If the elected node did know it, it begins another one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

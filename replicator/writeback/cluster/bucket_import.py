@@ -11,8 +11,6 @@ Invariants:
 - Failed requests are retried. An object whose metadata the store refuses is imported for the mount's owner only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -5,8 +5,6 @@ Invariants:
 - No record stays without its name: the publisher would delete the object. So a change is followed to its end.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 

@@ -7,8 +7,6 @@ Invariants:
 - Problems of the other node appear as those of this node's own requests, for `status` and `wait`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

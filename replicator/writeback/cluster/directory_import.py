@@ -8,8 +8,6 @@ Invariants:
 - A key with a record or a pending change is not imported. So no deleted or renamed file returns.
 """
 
-from __future__ import annotations
-
 import stat
 from collections import deque
 from collections.abc import Sequence

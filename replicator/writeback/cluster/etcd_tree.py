@@ -1,7 +1,5 @@
 """Reads all names and all records of objects from etcd, for a comparison with the store while no node is elected."""
 
-from __future__ import annotations
-
 import msgspec
 
 from fs.storage.object_metadata import key_part

@@ -8,8 +8,6 @@ Invariants:
 - An order is withdrawn when its last caller leaves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator

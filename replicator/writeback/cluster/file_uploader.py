@@ -10,8 +10,6 @@ Invariants:
   order arrives before the link is idle. A file's turn ends when its last part has begun, so no answer holds it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -314,7 +312,7 @@ class FileUploader:
         while True:
             try:
                 result = await step()
-            except (UploadMissing, StoreRefused):
+            except UploadMissing, StoreRefused:
                 raise
             except (Refused, StoreError) as error:
                 if isinstance(error, Refused) and not error.retry:

@@ -5,8 +5,6 @@ Invariants:
 - Changes of a cancelled call are not sent afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -15,8 +15,6 @@ Invariants:
 - While etcd is unreachable, nothing is published.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ Invariant: a poll states all orders that its sender still wants. So a lost messa
 no handling of its own.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Invariant: a node that has just answered that it lacks a version is no source. A
 otherwise be asked for ever, and the upload would block all later ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections import defaultdict

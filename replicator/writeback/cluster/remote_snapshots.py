@@ -1,7 +1,5 @@
 """Carries the orders for snapshots (fs.posix.snapshots) from the elected node to the writers of open files."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any

@@ -7,8 +7,6 @@ Invariants:
 - A record stays until its entry has left the table of unfinished uploads.
 """
 
-from __future__ import annotations
-
 import logging
 
 import trio

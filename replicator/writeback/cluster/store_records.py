@@ -7,8 +7,6 @@ Invariants:
   (replicator.replicas.locations), and forgets them together with their files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from fs.metadata.object_table import StoredObject

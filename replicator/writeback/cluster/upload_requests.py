@@ -4,8 +4,6 @@ Invariant: a request is in etcd before the command returns, and until the object
 node writes these keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 

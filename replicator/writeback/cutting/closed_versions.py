@@ -3,8 +3,6 @@
 Only those of this node: the truncations of other nodes do not show before their close.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import stat

@@ -4,8 +4,6 @@ Invariant: a synced file goes with each later change of its owner, or that chang
 (replicator.writeback.planning.synced_order). Its name can only delay the cut.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from fs.checkpoints.kinds import LOG, kind_of

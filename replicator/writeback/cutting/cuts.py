@@ -6,8 +6,6 @@ Invariants:
 - Logs, databases and other outputs hold up no cut (replicator.writeback.cutting.open_outputs).
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -4,8 +4,6 @@ Invariant: a forced cut, and one without a new save, shows the targets of the ke
 (replicator.writeback.planning.targets).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass

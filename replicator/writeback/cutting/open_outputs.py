@@ -8,8 +8,6 @@ Invariants:
 - New lines of a log that no program syncs wait for its interval or for a save, and pause no writer meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The signs that a job is still inside a save, for writeback.cutting.cuts. Each sign counts only for a limited time."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import stat

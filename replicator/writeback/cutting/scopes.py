@@ -8,8 +8,6 @@ Invariants:
 - A key changes its unit only while no round has a snapshot of that.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Container

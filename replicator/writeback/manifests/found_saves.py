@@ -3,8 +3,6 @@
 Invariant: it is read from the objects, because the job may have replaced its names already.
 """
 
-from __future__ import annotations
-
 import stat
 
 from fs.checkpoints.records import MAX_FILES, SavedFile, WholeSave, replace

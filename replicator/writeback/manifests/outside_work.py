@@ -3,8 +3,6 @@
 Invariant: a new mount moves or replaces only files that ckptfs has uploaded, and only of a save after the manifest's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from fs.checkpoints.records import Restoration, SavedFile

@@ -8,8 +8,6 @@ Invariants:
 - A store that refuses manifests stops no upload. `problem` says so.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable

@@ -10,8 +10,6 @@ Invariants:
 - The key is claimed meanwhile, so that no round takes a half-recorded change for a difference.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 import time

@@ -9,8 +9,6 @@ Invariants:
 - An idle mount lists 1 + IDLE_LISTINGS pages in each pass, whatever the size of the bucket.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

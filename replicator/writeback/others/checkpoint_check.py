@@ -12,8 +12,6 @@ Invariants:
 - A directory store is not asked, because replicator.writeback.others.store_watch polls it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -5,8 +5,6 @@ Invariants:
 - A change counts at once if it is older than SETTLED_S. A newer one is examined again in the next pass.
 """
 
-from __future__ import annotations
-
 import itertools
 import stat
 import time

@@ -1,7 +1,5 @@
 """Compares a page of a bucket's listing with the records of objects. Changes nothing."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import time

@@ -11,8 +11,6 @@ Invariants:
   record in the metadata database is enough, so that writers never wait for the network.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import stat

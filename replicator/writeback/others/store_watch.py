@@ -11,8 +11,6 @@ Invariants:
 - Weights, directories and removals count when two passes agree: a copy may be running, or an editor saving.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import os

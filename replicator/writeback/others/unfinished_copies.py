@@ -10,8 +10,6 @@ Invariant: a checkpoint that ckptfs has saved is not affected by what other prog
 under its names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import posixpath

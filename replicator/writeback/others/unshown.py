@@ -5,8 +5,6 @@ Invariants:
 - An empty object beside a directory of its name only marks that directory, so it is no loss.
 """
 
-from __future__ import annotations
-
 import stat
 
 from fs.metadata.bucket_entries import path_of_key

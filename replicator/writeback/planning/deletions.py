@@ -9,8 +9,6 @@ Invariants:
 - No object of a file that still has a name goes early.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping

@@ -10,8 +10,6 @@ Invariants:
   return.
 """
 
-from __future__ import annotations
-
 import heapq
 import posixpath
 import sqlite3

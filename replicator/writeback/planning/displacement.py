@@ -7,8 +7,6 @@ Invariants:
 - Other uploads do not wait.
 """
 
-from __future__ import annotations
-
 import stat
 from collections import defaultdict
 from collections.abc import Mapping

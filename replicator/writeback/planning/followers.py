@@ -11,8 +11,6 @@ Invariants:
 - If a rule only delays or skips the weights, results such as scores.json do not wait. Markers and state files do.
 """
 
-from __future__ import annotations
-
 from fs.checkpoints.kinds import LOG, SMALL_BYTES, UNSURE, kind_of
 from fs.policy.series import UploadAction, UploadDecision
 from fs.threads import in_slices

@@ -12,8 +12,6 @@ Invariants:
   and the reverse.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import stat

@@ -1,7 +1,5 @@
 """Step 2 of a round: finds the differences that must wait, and orders the rest (replicator.writeback.planning.plan)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ Invariants:
 - A checkpoint that was uploaded while a rule retained it stays until another rule with `retain` says otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

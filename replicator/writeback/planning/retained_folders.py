@@ -3,8 +3,6 @@
 .ckptfs-aside/2026-01-31T12.00.00.123456Z-retained-<uid>/<the path that the checkpoint had>
 """
 
-from __future__ import annotations
-
 import re
 
 from fs.checkpoints.aside import folder_name

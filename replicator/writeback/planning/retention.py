@@ -12,8 +12,6 @@ Invariants:
   (replicator.writeback.planning.displacement).
 """
 
-from __future__ import annotations
-
 import itertools
 import stat
 import time

@@ -7,8 +7,6 @@ Invariants:
 - Files that a user asks for are uploaded whatever the rules say.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Mapping
 

@@ -6,8 +6,6 @@ Invariants:
   `gzip` would have failed and left the original.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable
 

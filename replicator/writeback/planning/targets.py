@@ -7,8 +7,6 @@ Invariants:
 - A deleted target is uploaded with its directories, and never to a place where more users could read it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from itertools import filterfalse

@@ -4,8 +4,6 @@ Invariant: an object gets the contents of the cut's version or is not written: i
 then.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import stat
@@ -245,7 +243,7 @@ class CutContents:
         read = partial(transfer.store.read_into, source.key, 0, buffer, source.etag)
         try:
             await transfer.caller.attempt(key, "reading", read)
-        except (ObjectMissing, ObjectChanged):
+        except ObjectMissing, ObjectChanged:
             with transfer.index.transaction():  # the next round asks the store about it
                 self._objects.mark_unsure(source.key, None)
             self.events.wake()

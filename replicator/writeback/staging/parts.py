@@ -9,8 +9,6 @@ Invariants:
 - A directory store gets the contents of a version once. Its other names become hard links.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import stat

@@ -4,8 +4,6 @@ Invariant: contents on this node are pinned before anything is sent. If the job 
 they are lost, or the cut was forced, the rest is planned again without them.
 """
 
-from __future__ import annotations
-
 import itertools
 import stat
 from dataclasses import dataclass

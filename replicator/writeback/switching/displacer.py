@@ -1,7 +1,5 @@
 """Moves displaced objects in the object store, as replicator.writeback.planning.displacement plans it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import stat

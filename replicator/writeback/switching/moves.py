@@ -14,8 +14,6 @@ Invariants:
 - Two names get one inode only if the job has linked them. Otherwise it would overwrite `prev.pt` with `last.pt`.
 """
 
-from __future__ import annotations
-
 import stat
 from bisect import bisect
 from collections.abc import Iterable

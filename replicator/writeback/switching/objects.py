@@ -4,8 +4,6 @@ Invariant: before each request, the store must be as the plan expects, and no re
 Otherwise the round ends, and a new one begins.
 """
 
-from __future__ import annotations
-
 import functools
 import stat
 from collections.abc import Mapping

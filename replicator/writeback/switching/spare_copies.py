@@ -6,8 +6,6 @@ Invariants:
   (replicator.writeback.transfer.copied_uploads). The switch only completes them, in its usual order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from collections import Counter
@@ -205,7 +203,7 @@ class SpareCopies:
         try:
             if not await self._complete_ahead(key, new, check):
                 await self.writer.copy(key, new, source, check)
-        except (ObjectMissing, ObjectChanged):
+        except ObjectMissing, ObjectChanged:
             with self.transfer.index.transaction():  # the next round asks the store about it
                 self.transfer.objects.mark_unsure(source.key, None)
             raise

@@ -9,8 +9,6 @@ Invariants:
 - A directory that cannot be filled or moved changes file by file in the next round.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

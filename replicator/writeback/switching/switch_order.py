@@ -8,8 +8,6 @@ Invariants:
 - Pointers and deletions come last. Inside a step, the order is that of the plan (replicator.writeback.planning.plan).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 

@@ -3,8 +3,6 @@
 Invariant: the latest ones are in the index, so they outlast the worker.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 

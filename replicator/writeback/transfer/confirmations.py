@@ -4,8 +4,6 @@ Status 200 is no proof of an object. Amazon S3 orders the writes to a key by the
 write that another one has overtaken.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

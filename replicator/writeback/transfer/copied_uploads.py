@@ -9,8 +9,6 @@ Invariants:
 - An upload is in the table of unfinished uploads, and is aborted after its `release` unless it was completed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from functools import partial

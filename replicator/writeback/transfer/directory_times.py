@@ -3,8 +3,6 @@
 Jobs find their newest checkpoint with `ls -t`, and uploads are neither as early as the saves nor in their order.
 """
 
-from __future__ import annotations
-
 import logging
 
 from fs.storage.base import StoreError, as_directory

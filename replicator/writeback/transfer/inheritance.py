@@ -12,8 +12,6 @@ Invariants:
 - A directory without an object gets one before an entry leaves it, so that it still exists when it is empty.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from functools import partial

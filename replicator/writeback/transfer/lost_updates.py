@@ -4,8 +4,6 @@ Invariant: no part of a database is replaced, extended or deleted in the store w
 of another program. See fs.storage.directory.updated_files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -11,8 +11,6 @@ Invariants:
 - Memory is one buffer for each concurrent part, independent of the file's size.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -102,7 +100,7 @@ def _rewritten_parts(store: ObjectStore, key: str, ready: CompletedParts) -> lis
     """
     try:
         listed = store.parts(key, ready.upload_id)
-    except (UploadMissing, StoreRefused):
+    except UploadMissing, StoreRefused:
         return []
     parts = [(part.number, part.etag) for part in listed]
     is_whole = sum(part.size for part in listed) == ready.digests.size

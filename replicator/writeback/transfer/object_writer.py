@@ -12,8 +12,6 @@ Invariants:
 - Contents that are known to be damaged are not uploaded: the object would get checksums that match the damage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import stat
@@ -268,7 +266,7 @@ class ObjectWriter:
                 if not isinstance(error, AppendedBeside):
                     try:
                         directory.add_lines(key, lines, expect)
-                    except (CannotAppend, ObjectMissing):
+                    except CannotAppend, ObjectMissing:
                         raise error from None
             etag = mixed_etag(attr.size, lines.before + lines.tail)
             if old is not None and (old.mode, old.gid) != (attr.mode, attr.gid):
@@ -310,7 +308,7 @@ class ObjectWriter:
                 ready.digests,
                 ready.entry_id,
             )
-        except (UploadMissing, ObjectMissing):
+        except UploadMissing, ObjectMissing:
             transfer.multipart_table.abandon(ready.entry_id)  # the store may still keep its parts
             raise
 
@@ -574,7 +572,7 @@ class ObjectWriter:
                 etag = await transfer.caller.attempt(
                     key, action, lambda: change.send(transfer.store, request)
                 )
-            except (KeyRefused, _CopyRefused):
+            except KeyRefused, _CopyRefused:
                 if (
                     was_sure and change.attempts == 1
                 ):  # no answer was lost, so the object can still be copied

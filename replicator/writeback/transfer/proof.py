@@ -14,8 +14,6 @@ Invariants:
 - A version never replaces the object that has replaced it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

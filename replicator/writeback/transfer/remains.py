@@ -9,8 +9,6 @@ Invariants:
 - While two jobs share the store, no intent and no spare object goes: it may be the other job's.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -6,8 +6,6 @@ Invariants:
 - Nothing here makes an object visible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

@@ -7,8 +7,6 @@ Invariants:
 - A node works on a few files of a round at a time, and all nodes work at once.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial

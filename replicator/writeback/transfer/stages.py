@@ -9,8 +9,6 @@ Invariants:
 - After an error no further step begins. Running steps are finished, so that their results are recorded.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence

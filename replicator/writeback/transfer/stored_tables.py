@@ -6,8 +6,6 @@ Invariants:
 - A table only makes short reads cheaper. If the store refuses it, the object still counts as uploaded.
 """
 
-from __future__ import annotations
-
 import logging
 
 from fs.metadata.object_table import StoredObject

@@ -10,8 +10,6 @@ Invariants:
 - Its round deletes it. After an error or a crash replicator.writeback.transfer.remains does, once no intent needs it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import posixpath
 from functools import partial

@@ -1,7 +1,5 @@
 """Asks the store about the keys whose last request has an unknown result."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ faster and slower than saving. All other settings are the defaults. A job restar
 Exit status 1 if any job did not resume.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -4,8 +4,6 @@ It knows nothing of ckptfs, and resumes as simple scripts do, without a fallback
 attempt that wrote it, so that a mixture of two saves shows. Prints "saving N", "saved N" and "loaded N".
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """One kill: a job gets a safe checkpoint, saves on, dies with or without a node, and restarts at once."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -50,7 +50,7 @@ class Model(NamedTuple):
     def size_bytes(self) -> int:
         return 4 * self.ranks * sum(rows * width for rows, width in self.shapes().values())
 
-    def whole(self) -> "Model":
+    def whole(self) -> Model:
         return self._replace(only=("",))
 
 

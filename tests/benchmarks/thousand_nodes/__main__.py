@@ -4,8 +4,6 @@ etcd, the store (a directory) and the publishing node are real. That node stores
 simulated (tests.benchmarks.thousand_nodes.nodes).
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import string

@@ -1,7 +1,5 @@
 """Compares the simulation of large files with three real nodes and Ceph, at a small size. Needs root."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from unittest import mock

@@ -3,8 +3,6 @@
 A fourth node is elected in both clusters. Locks and slices, which no simulated node uses, are counted too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -3,8 +3,6 @@
 A cluster of three real nodes, with an etcd of its own, is measured in turns. Both share the cores with the simulation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

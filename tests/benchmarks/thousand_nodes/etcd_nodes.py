@@ -4,8 +4,6 @@ The product's code makes those for names, the record of writers, open files and 
 the time are imitated, because one process cannot run those of all nodes.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

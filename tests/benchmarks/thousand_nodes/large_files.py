@@ -3,8 +3,6 @@
 etcd and the elected node, with its S3 client, are real. The other nodes and the store only account for the bytes.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import time

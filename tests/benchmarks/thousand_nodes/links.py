@@ -1,7 +1,5 @@
 """The files of simulated nodes, and their links to the store: both only account for the bytes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

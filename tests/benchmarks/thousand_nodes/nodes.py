@@ -5,8 +5,6 @@ nodes read its files. It has no mount and copies no bytes: it confirms replicas 
 Its files are holes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 The job's files get no replicas and no uploads, because the simulated nodes and store could not take them.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Starts the real parts of the simulated cluster: etcd and the elected node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """An S3 service that only counts the parts of large files, so that the elected node's real client can talk to it."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

@@ -1,7 +1,5 @@
 """Runs one series as root: `python -m tests.cluster.healing SEED ROUNDS [--defaults]`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

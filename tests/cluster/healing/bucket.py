@@ -1,7 +1,5 @@
 """The store of a site: Ceph behind the proxy with Amazon's rules. The oracle reads Ceph directly."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Calls a function on a machine, in a fork of a server that has imported torch and the command line once."""
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Draws the fault of a round from the seed, and inflicts it."""
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The loop that restarts the job whenever a rank fails or stalls, and judges each resume."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -3,8 +3,6 @@
 The series is the first process of its PID namespace, so all its processes, mounts and links end with it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

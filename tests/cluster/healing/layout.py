@@ -1,7 +1,5 @@
 """The names of the job's files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.cluster.healing.machine import MOUNTPOINT

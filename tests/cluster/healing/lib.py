@@ -1,7 +1,5 @@
 """What the tests share. Each of their files is a part of the long tier."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

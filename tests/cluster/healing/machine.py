@@ -1,7 +1,5 @@
 """One boot of a machine: namespaces, a host name, RAM, a disk for /var/lib, and the unit that mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

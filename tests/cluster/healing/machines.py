@@ -1,7 +1,5 @@
 """The five places of a site, each with its current machine, and what can happen to them."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import subprocess

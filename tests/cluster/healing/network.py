@@ -1,7 +1,5 @@
 """The network of a site: a bridge with the store's address, and a link to each machine, which its first PID names."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """What must hold in the end of a round. `job` judges each resume when it happens."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import tempfile

@@ -1,7 +1,5 @@
 """What the oracle does on a machine."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

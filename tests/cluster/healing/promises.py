@@ -1,7 +1,5 @@
 """Which saves ckptfs has called safe, and which of these promises still hold within the failure model."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field

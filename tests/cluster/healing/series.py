@@ -1,7 +1,5 @@
 """The rounds of one seed. It prints a line for each fault and each healing; series.log has all events."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import os
@@ -27,7 +25,7 @@ def run_series(seed: int, rounds: range, logs: Path) -> NoReturn:
         site = Site(seed, logs)
         _play(site, seed, rounds)
         status = 0
-    except (Exception, KeyboardInterrupt):
+    except Exception, KeyboardInterrupt:
         log.exception("seed %d has failed", seed)
         if site is not None:
             site.keep_evidence()

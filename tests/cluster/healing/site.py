@@ -1,7 +1,5 @@
 """A bucket, five machines, the job and the watcher. One thread drives them all, whenever it waits."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

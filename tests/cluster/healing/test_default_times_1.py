@@ -1,7 +1,5 @@
 """The cluster heals by itself, with the default timeouts."""
 
-from __future__ import annotations
-
 from tests.cluster.healing.lib import MARKS, check_series
 
 pytestmark = MARKS

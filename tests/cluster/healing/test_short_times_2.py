@@ -1,7 +1,5 @@
 """The cluster heals by itself, with shortened timeouts."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.healing.lib import MARKS, check_series

@@ -5,8 +5,6 @@ It reports to the file "events" in a directory outside the mount. If the file "h
 the job stays at that moment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

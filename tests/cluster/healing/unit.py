@@ -1,7 +1,5 @@
 """The first process of a machine: runs its arguments as systemd runs ckptfs@.service. Imports nothing of ckptfs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

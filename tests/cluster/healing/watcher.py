@@ -1,7 +1,5 @@
 """Asks one machine after the other how safe the run is, also during faults, and notes the promises."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import time

@@ -1,7 +1,5 @@
 """etcd restarts with old data, or none: the nodes restore the missing keys, and no file is lost."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

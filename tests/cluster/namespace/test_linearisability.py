@@ -4,8 +4,6 @@ As a program, this tries many seeds: `python -m tests.cluster.namespace.test_lin
 result, and continues after a failure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """All nodes share one namespace with POSIX semantics, and see the changes of others at once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

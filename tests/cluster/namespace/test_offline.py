@@ -1,7 +1,5 @@
 """While etcd is unreachable, each node continues alone. When etcd returns, the nodes merge their changes."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

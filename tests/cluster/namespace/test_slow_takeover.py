@@ -1,7 +1,5 @@
 """A worker dies during a change, and etcd answers its successor late."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

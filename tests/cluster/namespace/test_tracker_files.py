@@ -1,7 +1,5 @@
 """Tracker files, which name the newest checkpoint: one node replaces them while others read them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 - A mount made inside a namespace is visible outside, because only the network is separate.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

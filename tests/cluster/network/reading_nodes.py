@@ -1,7 +1,5 @@
 """Nodes that read files, each in its own network with limited links (see tests.support.nodes.reading_node)."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The address that a node on the machine of etcd advertises. Each test has a network namespace of its own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Certificates that other nodes refuse: commands show why replication fails, and `ckptfs restart` refuses them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

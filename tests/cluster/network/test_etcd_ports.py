@@ -1,7 +1,5 @@
 """The documented etcd command admits nobody without a certificate, and `ckptfs doctor` finds open ports."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

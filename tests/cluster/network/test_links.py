@@ -1,7 +1,5 @@
 """Nodes in separate networks, with TLS: links that fail in one or both directions, and peers without a certificate."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

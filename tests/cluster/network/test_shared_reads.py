@@ -1,7 +1,5 @@
 """Many nodes read one file at the same time: they get most of it from each other, not from its source."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

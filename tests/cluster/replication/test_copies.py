@@ -1,7 +1,5 @@
 """Replicas on other nodes, reads from other nodes, and nodes that die."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

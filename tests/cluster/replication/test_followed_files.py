@@ -1,7 +1,5 @@
 """Readers on real mounts follow a file that another node appends to."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ Like a rank, a saver writes a checkpoint under a temporary name, replicates it w
 checkpoints. In the end, all acknowledged files have to exist with their contents, and nothing else.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

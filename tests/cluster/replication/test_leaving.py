@@ -1,7 +1,5 @@
 """Nodes that leave the cluster: drain, unmount, SIGTERM and preemption; and `ckptfs whatif`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

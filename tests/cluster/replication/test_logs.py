@@ -1,7 +1,5 @@
 """Logs that stay open on real mounts: reads from other nodes, their cost, and the loss of the writer's node."""
 
-from __future__ import annotations
-
 import os
 import signal
 

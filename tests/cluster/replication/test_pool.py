@@ -1,7 +1,5 @@
 """A full node moves its closed files to nodes with room, and keeps the number of copies."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

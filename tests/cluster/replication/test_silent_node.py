@@ -1,7 +1,5 @@
 """Reads do not wait for the time limit of a node that has stopped answering."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node's own writes have priority over the replicas that it keeps for others. Last replicas are never evicted."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """A cluster reports nothing as intact, saved or missing that is not."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Three nodes, of which one at a time is destroyed with its memory and replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

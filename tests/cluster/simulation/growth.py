@@ -3,8 +3,6 @@
 python -m tests.cluster.simulation.growth 100000 [--one-mount] [LAYOUT...]
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import sys

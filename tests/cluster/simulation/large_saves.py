@@ -6,8 +6,6 @@ The workers are the real ones. Files and parts are SCALE times smaller than they
 Hashing and replicas take no time, and such small files have no piece tables.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import random

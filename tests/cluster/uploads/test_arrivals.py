@@ -1,7 +1,5 @@
 """Files that other programs put into the store, on real mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`ckptfs rollback` on a node that neither wrote nor publishes the checkpoints."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.mount.cli.test_rollback import refusal, roll_back, save, tree

@@ -1,7 +1,5 @@
 """A copy that was damaged in RAM never becomes an object: the object would get checksums that match the damage."""
 
-from __future__ import annotations
-
 import random
 
 from tests.cluster.replication.test_copies import MIB, wait_replicated

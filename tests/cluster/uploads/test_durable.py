@@ -1,7 +1,5 @@
 """A cluster with an object store: all nodes read from it, one publishes, and another takes over if that one dies."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json
@@ -425,7 +423,7 @@ class Story:
         )
         try:
             getattr(self, f"_{act}")(one, two)
-        except (FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError):
+        except FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError:
             pass
         except OSError as error:
             if error.errno not in (errno.ENOTEMPTY, errno.EINVAL, errno.EPERM):

@@ -1,7 +1,5 @@
 """Users continue a run that another program has put into a bucket of Ceph, and cannot harm that of root."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """A node that does not publish renames a file whose object another program has replaced."""
 
-from __future__ import annotations
-
 from tests.cluster.uploads.test_durable import leader_of, objects, wait_durable, with_store
 from tests.support.waiting import wait_until
 

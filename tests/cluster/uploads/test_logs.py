@@ -1,7 +1,5 @@
 """Uploads of a large log that keeps growing, written on the publishing node and on another one."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

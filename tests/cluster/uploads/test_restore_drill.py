@@ -1,7 +1,5 @@
 """Restore drills that read the replicas of other nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Deleted checkpoints that the object store of a cluster retains, and their restore."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A cluster with a real S3 service: nodes upload the files that they hold, and the upload leader may die."""
 
-from __future__ import annotations
-
 import os
 import random
 import threading

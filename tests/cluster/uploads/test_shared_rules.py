@@ -1,7 +1,5 @@
 """Rules and the attribute user.ckptfs.persist apply to the whole cluster, whichever node sets them."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -6,8 +6,6 @@ Needs root, cgroup v1 and micromamba. The scripts in this directory start nodes 
 without a route out. KUBE_CACHE keeps programs and images between runs (default: ~/.cache/ckptfs-kubernetes).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Drives the cluster of up.sh: commands, the chart, nodes that come and go, and a job that saves all the time."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

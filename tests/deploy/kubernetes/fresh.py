@@ -4,8 +4,6 @@ Imitated: the nodes (their RAM, labels and taints), the slow bucket, and Karpent
 pkg/controllers/node/termination is followed. No autoscaler runs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

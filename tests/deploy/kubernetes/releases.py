@@ -3,8 +3,6 @@
 python -m tests.deploy.kubernetes.releases TOOLS HELM...      TOOLS: the directory of kube-apiserver and kubectl
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Installs release 0.8.0 with its three pods of etcd, upgrades it under a job, and destroys the job's node."""
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

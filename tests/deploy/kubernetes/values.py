@@ -3,8 +3,6 @@
 python -m tests.deploy.kubernetes.values HELM...
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

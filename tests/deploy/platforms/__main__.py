@@ -1,7 +1,5 @@
 """Runs the parts that the arguments name, or all. Exit status 1: one of them failed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The user is not root. The image is a bare Debian 11, without fusermount3. Run it with `python -m`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

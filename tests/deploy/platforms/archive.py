@@ -3,8 +3,6 @@
 Run it with `python -m`, as root.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

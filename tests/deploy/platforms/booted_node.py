@@ -4,8 +4,6 @@ It has its own disk, RAM filesystems and network, which systemd takes down at a 
 logind. Create nodes only in namespaces that end with the run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -1,7 +1,5 @@
 """Builds releases with their own script, and keeps them in the cache until their sources change."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Gets programs from Debian, conda-forge and PyPI. They are unpacked into a cache, and not installed on the machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

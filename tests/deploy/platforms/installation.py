@@ -3,8 +3,6 @@
 Run it with `python -m`, as root. Only the installations use the network.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

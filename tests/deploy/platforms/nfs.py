@@ -3,8 +3,6 @@
 Runs only in the virtual machine, which has the archive in /repo/ckptfs. Its kernel is both the server and the client.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -3,8 +3,6 @@
 The servers use fixed ports, so run pytest in a network namespace of its own.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 
@@ -62,7 +60,7 @@ class OtherServer(Rgw):
         assert self._processes[0].poll() is None, (self.base / "log").read_text()[-2000:]
         try:
             self.owner.put_object(Bucket=self.new_bucket(), Key="probe", Body=b"probe")
-        except (botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError):
+        except botocore.exceptions.BotoCoreError, botocore.exceptions.ClientError:
             return False
         return True
 

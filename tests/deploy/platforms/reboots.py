@@ -4,8 +4,6 @@ Run it with `python -m`, as root. Only the build and apt use the network. The st
 refuses uploads until a shutdown has waited for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

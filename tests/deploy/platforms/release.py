@@ -4,8 +4,6 @@ Run it with `python -m`, as root. Only the build and apt use the network. Each t
 namespaces that end with the run. Jobs with torch run outside of the root, and share /mnt with it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

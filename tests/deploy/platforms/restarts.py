@@ -3,8 +3,6 @@
 Run it with `python -m`.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A job saves, its node dies in the middle of the next save, and the job resumes on a node with empty memory."""
 
-from __future__ import annotations
-
 import mmap
 import random
 import subprocess

@@ -4,8 +4,6 @@ Each node has its own network, host name, /tmp and /dev/shm. Run it with `python
 network and mount namespaces, so that no process and no mount can stay behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

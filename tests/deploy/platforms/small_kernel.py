@@ -1,7 +1,5 @@
 """Builds a small kernel for qemu's ARM machine from Debian's source. Debian has no package with pages of 64 KiB."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The guest has Debian 13's Python and a copy of the repository in RAM. Its clock 
 emulation causes no timeouts.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

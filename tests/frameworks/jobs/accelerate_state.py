@@ -3,8 +3,6 @@
 Saves after each step. Prints a digest of the final weights and the list of checkpoints as JSON.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

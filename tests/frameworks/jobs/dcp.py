@@ -6,8 +6,6 @@
 Each value depends only on its name and position, so every rank can compute the expected values.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -8,8 +8,6 @@ Usage: hyperpod.py NAMESPACE ACTION..., with these actions:
     plain=STEP=DIRECTORY     loads the output of `ckptfs gateway export` for STEP, without Amazon's client
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

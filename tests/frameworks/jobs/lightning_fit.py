@@ -5,8 +5,6 @@ With LINK_LAST=1 it keeps the two newest checkpoints, and last.ckpt is a symlink
 With STOP_IN_SAVE=N it freezes in the middle of the Nth last.ckpt: that moment is too short to hit from outside.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

@@ -4,8 +4,6 @@ Each transaction adds a row and moves 1 from one account to another. An incomple
 accounts, and a lost one the number of rows.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import sys

@@ -4,8 +4,6 @@ Each rank has its own path to the run. The job resumes from the highest step, wi
 Prints as JSON: a digest of the final weights, and the step at which it started.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

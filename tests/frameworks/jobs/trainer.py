@@ -3,8 +3,6 @@
 Prints as JSON: a digest of the final weights, and the steps at which it started and ended.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Replicas are dropped only for programs on their node, never because other replicas arrive."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Which writers get passthrough on a mount with an object store, and what `status` says about the others."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Tests which operations complete a version of a file. Complete versions are uploaded and replicated."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Coroutine, Iterator

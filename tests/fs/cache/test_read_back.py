@@ -1,7 +1,5 @@
 """Evicted files, whose contents are only in the object store, are read and written through a real mount."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

@@ -1,7 +1,5 @@
 """The memory of large files is freed outside the event loop, and is free when the call returns."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """The size of an arena follows the memory that other programs leave free."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import MagicMock
 

@@ -1,7 +1,5 @@
 """Downloads write to one file side by side, and a full arena is an error."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests of fs.checkpoints.formats with intact, damaged and malicious files."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

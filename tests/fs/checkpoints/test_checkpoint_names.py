@@ -1,7 +1,5 @@
 """Tests of fs.checkpoints.names with the names that frameworks use."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """A plugin that moves other tests from the plain lane into the direct one. pytest must have the library preloaded."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

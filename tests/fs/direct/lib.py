@@ -1,7 +1,5 @@
 """The library of the direct lane, called by name. The functions of `os` go past it, like a program without it."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """Runs tests of other folders in the direct lane, and those of this one with the address sanitizer."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """When the direct lane acts, when it does not, and what happens to a copy whose permit ends."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

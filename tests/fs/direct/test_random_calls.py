@@ -1,7 +1,5 @@
 """The same random calls in the direct lane and on tmpfs: through the library, past it, and with permits that end."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -1,7 +1,5 @@
 """Jobs of a user, whose arena has no tmpfs of its own to limit it."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

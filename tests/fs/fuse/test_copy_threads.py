@@ -1,7 +1,5 @@
 """Threads copy large reads and writes of the plain lane. Applications notice neither them nor their death."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

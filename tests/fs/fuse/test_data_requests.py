@@ -1,7 +1,5 @@
 """Tests requests that the kernel of the test machine does not send. A file takes the place of /dev/fuse."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

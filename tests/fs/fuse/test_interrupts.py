@@ -1,7 +1,5 @@
 """A process whose call waits for etcd can be ended, and a signal with a handler fails no call."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Writes that arrive without a pause leave time for other tasks, on a simulated clock."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests the raw messages between the kernel and libfuse, byte by byte."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Reads that are answered by splice have the right bytes, also after a failure and across workers."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

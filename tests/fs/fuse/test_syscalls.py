@@ -1,7 +1,5 @@
 """Tests the system calls that some builds of Python lack."""
 
-from __future__ import annotations
-
 import errno
 import os
 

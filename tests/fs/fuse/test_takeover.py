@@ -1,7 +1,5 @@
 """Tests that a new worker finds a consistent open table, wherever the last one was killed."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writers that wait for space, on a kernel that cannot resend requests (before Linux 6.9)."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -1,7 +1,5 @@
 """Tests of fs.storage.checksums."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from pathlib import Path

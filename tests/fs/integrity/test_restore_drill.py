@@ -1,7 +1,5 @@
 """Tests of `ckptfs verify --from` with an object store."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

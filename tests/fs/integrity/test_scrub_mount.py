@@ -1,7 +1,5 @@
 """Scrubbing on a real mount: tests flip bits in the arena while files are read and written and workers are killed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import mmap

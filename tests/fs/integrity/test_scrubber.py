@@ -3,8 +3,6 @@
 Damage is a flipped bit in a backing file. Like a memory error, it does not change the timestamps.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

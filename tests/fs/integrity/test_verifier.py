@@ -1,7 +1,5 @@
 """Tests of fs.integrity.verifier with copies damaged in memory and in a directory used as object store."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests mounting an empty arena on an object store that already holds objects."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

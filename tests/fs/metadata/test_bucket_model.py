@@ -4,8 +4,6 @@ There are few names and pages are short, so operations often hit names that are 
 Files are evicted and workers restart, also during uploads. At the end, a new arena must show the same files.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import stat

@@ -1,7 +1,5 @@
 """Tests a real mount with an empty arena on an object store that already holds files."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The `group` of a rule matches as in `re`, and in few steps for any name."""
 
-from __future__ import annotations
-
 import random
 import re
 

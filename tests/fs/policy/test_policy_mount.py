@@ -1,7 +1,5 @@
 """Upload rules on a real mount: uploads, fsync(2), and overrides by users."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of fs.policy.rules: matching of paths and rejection of invalid rules."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

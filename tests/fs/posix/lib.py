@@ -1,7 +1,5 @@
 """System calls that Python lacks, helpers for other processes and users, and comparison of two filesystems."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ A ballast fills the RAM of a mount, so each new file begins on its disk. ckptfs 
 knows its size. For `DISK_EXPECTED`, it gives it to every file, so the kernel writes to the disk's filesystem.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -8,8 +8,6 @@ A failure prints the seed and the operations that led to it. `--side-by-side-ops
 makes runs longer, `--side-by-side-seed S` (or CKPTFS_SIDE_BY_SIDE_SEED) repeats one.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import mmap

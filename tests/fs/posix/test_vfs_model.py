@@ -6,8 +6,6 @@ now and then kills the worker before or after a commit. A new VFS then takes ove
 Each operation must take effect exactly once, and all attributes, names and contents must match the model.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The extended attributes user.ckptfs.*: programs read the state of a file and override the upload policy."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures: one empty object store of each kind."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

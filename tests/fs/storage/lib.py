@@ -1,7 +1,5 @@
 """Helpers for the tests of object stores."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

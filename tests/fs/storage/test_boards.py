@@ -1,7 +1,5 @@
 """Tests of the notes in a directory."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The contract of all object stores. Each test runs on Ceph, a directory (with and without xattrs) and in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

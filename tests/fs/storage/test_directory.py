@@ -1,7 +1,5 @@
 """The directory store: files on disk, changes by other programs, and disks that fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Properties of the judge of owners, on generated evidence and generated histories."""
 
-from __future__ import annotations
-
 import math
 import random
 

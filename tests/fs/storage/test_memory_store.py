@@ -1,7 +1,5 @@
 """Tests the in-memory store that other tests use, and its planned faults."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

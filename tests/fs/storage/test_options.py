@@ -1,7 +1,5 @@
 """Options and URLs of object stores: valid ones, and the messages for invalid ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

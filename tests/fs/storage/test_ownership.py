@@ -1,7 +1,5 @@
 """Tests of fs.storage.ownership: only one mount or cluster at a time may change an object store."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The rate of parts after the store has asked for fewer."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

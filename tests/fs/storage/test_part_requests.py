@@ -1,7 +1,5 @@
 """A late part is sent again, and no other part is."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

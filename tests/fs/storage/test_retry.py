@@ -1,7 +1,5 @@
 """Waits between retries."""
 
-from __future__ import annotations
-
 import random
 from unittest import mock
 

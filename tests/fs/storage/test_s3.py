@@ -1,7 +1,5 @@
 """The S3 store against Ceph: refused calls, replaced credentials, wrong clocks."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import re

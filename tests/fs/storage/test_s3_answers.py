@@ -1,7 +1,5 @@
 """Invalid answers of S3 services: no call hangs or returns wrong data."""
 
-from __future__ import annotations
-
 import datetime
 import io
 from collections.abc import Callable

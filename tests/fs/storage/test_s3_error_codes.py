@@ -1,7 +1,5 @@
 """Classification of S3 error answers."""
 
-from __future__ import annotations
-
 import pytest
 
 from fs.storage.base import (

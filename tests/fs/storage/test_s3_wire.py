@@ -1,7 +1,5 @@
 """The S3 store and boto3 against a local HTTP server with prepared replies."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of fs.storage.ownership: a job that has lost its claim by silence alone may return."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The directory store on a shared filesystem: other users, whole seconds, links, appends, and their cost."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

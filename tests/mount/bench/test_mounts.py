@@ -1,7 +1,5 @@
 """`ckptfs bench`."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

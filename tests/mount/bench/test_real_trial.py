@@ -1,7 +1,5 @@
 """A user without root tries ckptfs: `ckptfs bench` on a plain directory, `ckptfs doctor` and the demonstration."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

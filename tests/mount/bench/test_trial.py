@@ -1,7 +1,5 @@
 """The parts of `ckptfs bench` on a plain directory that need no mount."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Nodes with `--new-cluster` and `--join`, on free ports of this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

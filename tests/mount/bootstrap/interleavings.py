@@ -7,8 +7,6 @@ of RENEW_S, and only when no running node has a step left; a pause delays a node
 set of nodes at any moment, and ends at any later one. Each reply to a write that decides something can be lost.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import sys

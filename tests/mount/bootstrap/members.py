@@ -1,7 +1,5 @@
 """Real members of etcd with their state directories, without mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from concurrent.futures import ThreadPoolExecutor

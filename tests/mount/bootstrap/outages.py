@@ -1,7 +1,5 @@
 """Long scenarios with a cluster's own etcd, not in the default suite: pytest tests/mount/bootstrap/outages.py"""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

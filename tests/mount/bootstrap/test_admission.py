@@ -1,7 +1,5 @@
 """Tokens, certificates and the flags of `--new-cluster` and `--join`."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """With default settings, a cluster that has nothing to heal changes nothing, and sends few requests."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

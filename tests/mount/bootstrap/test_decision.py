@@ -1,7 +1,5 @@
 """The decision between found, join, wait, take over and follow, in all orders for four nodes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

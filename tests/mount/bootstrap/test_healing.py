@@ -1,7 +1,5 @@
 """Real nodes lose their quorum or their store, and become one filesystem again without a person."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The members of a cluster's own etcd: node loss, replacement, a lost quorum, and unmounts."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """A recovery of the quorum after a power loss, with real members of etcd and without mounts."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

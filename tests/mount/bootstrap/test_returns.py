@@ -1,7 +1,5 @@
 """A node with `--cluster auto` is mounted again, after its state or its store has been used elsewhere."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

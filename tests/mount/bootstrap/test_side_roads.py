@@ -1,7 +1,5 @@
 """Creating and joining a cluster with other programs, files and addresses than the usual ones."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`--cluster auto` admits who can read and write the store, and nobody else."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """`ckptfs latest` and `ckptfs ls`: which checkpoints are complete, and how safe they are."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

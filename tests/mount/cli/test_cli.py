@@ -1,7 +1,5 @@
 """Tests of features that all commands share: help with an example, JSON output, completion."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of `ckptfs doctor` with simulated machines, and on the machine that runs the tests."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

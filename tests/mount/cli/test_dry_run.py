@@ -1,7 +1,5 @@
 """`ckptfs mount --dry-run` refuses the settings that a mount refuses."""
 
-from __future__ import annotations
-
 import pytest
 
 from mount.cli import main

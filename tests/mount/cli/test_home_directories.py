@@ -1,7 +1,5 @@
 """A ~ that the shell has left in the value of an option."""
 
-from __future__ import annotations
-
 import click
 
 from mount.cli.main import cli

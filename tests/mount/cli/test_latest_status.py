@@ -1,7 +1,5 @@
 """`ckptfs latest` has different exit statuses for "none" and "cannot tell"."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

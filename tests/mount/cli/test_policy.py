@@ -1,7 +1,5 @@
 """Tests of `ckptfs policy --config`, which shows the effect of rules before a mount uses them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

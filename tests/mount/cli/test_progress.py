@@ -1,7 +1,5 @@
 """The progress of long commands: the worker's reports, and their line on a terminal of 80 columns."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

@@ -1,7 +1,5 @@
 """`ckptfs rollback`: layouts, refusals, interruptions, and the object store."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

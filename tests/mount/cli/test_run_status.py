@@ -1,7 +1,5 @@
 """`ckptfs status RUN` says how safe the saves of a run are, and never more."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

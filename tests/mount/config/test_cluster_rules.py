@@ -1,7 +1,5 @@
 """Which rules apply when nodes start, restart and reload, and when etcd loses data."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

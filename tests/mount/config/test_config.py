@@ -1,7 +1,5 @@
 """Parsing and validation of settings, and the options of mount(8)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

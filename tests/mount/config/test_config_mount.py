@@ -1,7 +1,5 @@
 """`ckptfs config show`, `reload` and `check`."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """Settings, rules and options of mount(8) as people type them, and files as editors save them."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import json

@@ -1,7 +1,5 @@
 """Builds requests of the control socket from the names of commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mount.protocol.commands import COMMANDS

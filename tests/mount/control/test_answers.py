@@ -3,8 +3,6 @@
 After an intended change, `python -m tests.mount.control.test_answers` records them again.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How long the coordinator waits for the publishing node, and whose answers it trusts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Users persist, prefetch, restore and roll back their own files on root's mount, and nobody else's."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

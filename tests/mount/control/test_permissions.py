@@ -1,7 +1,5 @@
 """Permissions of other users on a mount of root."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import io

@@ -1,7 +1,5 @@
 """The lines of the control socket, which other releases must understand, and the table of commands."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """Deleted checkpoints that a rule retains in the object store: `ckptfs ls --store` and `ckptfs restore`."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

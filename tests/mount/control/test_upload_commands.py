@@ -1,7 +1,5 @@
 """Commands about uploads, through a real control socket but without a mount."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket
@@ -411,7 +409,7 @@ def test_invalid_requests_do_not_stop_the_worker(
                 client.sendall(data)
                 while piece := client.recv(1 << 16):
                     received += piece
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 pass
             return received
 

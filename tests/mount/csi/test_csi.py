@@ -1,7 +1,5 @@
 """Tests `ckptfs csi` with real gRPC and a real mount, without Kubernetes."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests when a node is held against autoscalers, and the annotations that do it."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

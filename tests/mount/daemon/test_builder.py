@@ -1,7 +1,5 @@
 """Mistakes in the wiring of a worker fail while it is built, and not at the first use of a part."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Files count towards a job's memory limit only if the limit has room for the whole arena. Real cgroups."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

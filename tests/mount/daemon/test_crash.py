@@ -3,8 +3,6 @@
 `--kills N` sets the number of random kills in each load test. The default gives more than 50 in the whole suite.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """A single mount on a machine whose run directory fills up, or that is about to be reclaimed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support import harness

@@ -1,7 +1,5 @@
 """A start that imports a large bucket can take hours. No timeout ends it while it makes progress."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The supervisor at moments that a real worker passes too quickly."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

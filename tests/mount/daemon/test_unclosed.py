@@ -1,7 +1,5 @@
 """Files that are not closed through the mount, on a single mount with an object store."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import zipfile

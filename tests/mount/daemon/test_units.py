@@ -1,7 +1,5 @@
 """The transient units that order a mount in systemd's shutdown. tests/deploy/platforms/reboots.py runs them."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the HTTP protocol of `ckptfs gateway hyperpod`, on a plain directory."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """The gateway answers a large job without parsing its metadata, and still offers only complete steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Commands on the plain directory of a job, as on a login node."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Starts `ckptfs run` as on the nodes of a job: each has its own memory, and all share a home and a store."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`ckptfs run` on one machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`ckptfs run` on several nodes, with the variables of Slurm. tests/deploy/platforms/slurm.py runs Slurm itself."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A user works in a covered directory, between two jobs and during one. The oracle is a bare directory."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

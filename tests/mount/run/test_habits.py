@@ -1,7 +1,5 @@
 """Habits of batch scripts that work in a bare directory must also work under `--over`."""
 
-from __future__ import annotations
-
 import itertools
 import time
 

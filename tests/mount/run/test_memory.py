@@ -1,7 +1,5 @@
 """A job with default settings and without root saves, however little memory is left for its files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

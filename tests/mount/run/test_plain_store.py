@@ -1,7 +1,5 @@
 """A user runs the same scripts directly and through `ckptfs run`. Both directories then look the same, to all."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

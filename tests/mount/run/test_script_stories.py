@@ -1,7 +1,5 @@
 """Batch scripts with several steps or jobs, which work without `ckptfs run`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

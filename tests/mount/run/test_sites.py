@@ -3,8 +3,6 @@
 Each node has its own mounts, processes, address and /dev/shm. The site has a network of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The etcd client against a real etcd: transactions, watches, failover, TLS."""
 
-from __future__ import annotations
-
 import functools
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Requests and answers that exceed the frames and windows of HTTP/2, and gRPC's usual limit of 4 MiB."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

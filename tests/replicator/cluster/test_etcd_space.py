@@ -1,7 +1,5 @@
 """Compaction of etcd's history, and an etcd that is out of space."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

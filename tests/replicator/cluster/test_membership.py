@@ -1,7 +1,5 @@
 """Nodes publish their records, and learn which other nodes are alive."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Many nodes read one file at the same time, and brokers decide from which node each of them reads a block."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter, defaultdict

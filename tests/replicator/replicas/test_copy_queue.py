@@ -1,7 +1,5 @@
 """The order in which a node copies files of other nodes."""
 
-from __future__ import annotations
-
 from replicator.replicas.copy_queue import MIN_COPIES, NEW, REPAIR, CopyJob, CopyQueue
 
 MAX_PER_OWNER = MIN_COPIES - 1

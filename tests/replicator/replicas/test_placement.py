@@ -1,7 +1,5 @@
 """Placement of copies: separate failure domains, even load, the same result on all nodes, few moves."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -7,8 +7,6 @@ failure prints its seed.
 CKPTFS_REPAIR_SEEDS="3 4 5" runs other histories. `python -m tests.benchmarks.repair` prints how long repair takes.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

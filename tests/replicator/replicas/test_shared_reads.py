@@ -1,7 +1,5 @@
 """The search for a node that has a block: which copy it names, and that it waits for no late node."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

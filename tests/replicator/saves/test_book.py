@@ -1,7 +1,5 @@
 """Tests that only replicator/saves/book.py changes the state of the keeper."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """Shortens the waits of publishers in the test process. Those of real mounts and of clusters keep theirs."""
 
-from __future__ import annotations
-
 import pytest
 
 from replicator.writeback import publisher

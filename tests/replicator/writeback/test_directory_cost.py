@@ -1,7 +1,5 @@
 """The bytes and fsyncs that a directory store gets for renames, links and logs."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

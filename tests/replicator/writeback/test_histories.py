@@ -4,8 +4,6 @@ A failing history prints its seed. To make it repeatable, histories run in a pro
 `PYTHONHASHSEED=0 python -m tests.replicator.writeback.test_histories FIRST_SEED COUNT`.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import random

@@ -5,8 +5,6 @@ consistent files. After recovery, the mount and the store have the same files, a
 tests/fs/cache/space/test_admission.py does the same for evictions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -119,7 +117,7 @@ class Node:
             answer = WaitAnswer(timed_out=True)
             try:
                 answer = client.ask(self._run.control, WaitRequest(timeout_s=5.0))
-            except (CkptfsError, OSError):  # the worker was killed
+            except CkptfsError, OSError:  # the worker was killed
                 time.sleep(0.02)
             if not answer.timed_out:
                 return

@@ -1,7 +1,5 @@
 """A job loses its node, and the user works in the directory. A new mount undoes a torn save, and nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of writeback.publisher: the object store is consistent at each moment, and finally matches the filesystem."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

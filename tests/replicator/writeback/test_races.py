@@ -1,7 +1,5 @@
 """Races between the filesystem and its uploads that random histories (test_histories.py) have found."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures: one mount that the tests of a module share, each with its own directory; and separate mounts."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A mount on a real S3 service behind the fault proxy, with access to its commands and its bucket."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """A mount with --read-only, and a writer on the same prefix."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

@@ -1,7 +1,5 @@
 """A mount whose keys expire, and are replaced only later."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.services import s3_faults

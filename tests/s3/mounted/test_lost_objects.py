@@ -1,7 +1,5 @@
 """Objects that another program has deleted: the last copy stays in memory, and is uploaded again."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads of evicted files while the store fails: correct data, perhaps late, or EIO; never wrong data or ENOENT."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Errors that need a person, and a store that never answers: files are kept, and commands report the cause."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

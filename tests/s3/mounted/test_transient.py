@@ -1,7 +1,5 @@
 """The store fails for a while: local work continues, commands show the cause, and all files are uploaded later."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

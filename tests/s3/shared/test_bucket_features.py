@@ -1,7 +1,5 @@
 """Buckets with versions, Object Lock, missing permissions, and objects from other writers."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Objects that another program has written are neither overwritten nor deleted."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

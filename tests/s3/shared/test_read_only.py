@@ -1,7 +1,5 @@
 """A read-only mount follows a writer, and only reads the store."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A request that the store refuses holds back only its own file, and the pointers to it."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -4,8 +4,6 @@ Importing takes a worker 0.4 to 0.7 s of CPU time, and the tests start about a t
 the same code runs in processes of its own, started with the same arguments and file descriptors.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os

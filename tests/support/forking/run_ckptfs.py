@@ -1,7 +1,5 @@
 """The command `ckptfs`, or with `-m MODULE` another program that mounts, for tests.support.forking.warm_python."""
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 import sys

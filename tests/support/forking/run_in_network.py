@@ -3,8 +3,6 @@
 Usage: run_in_network.py NAMESPACE ARGUMENTS
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import runpy

@@ -4,8 +4,6 @@ The command is a small client, which asks the test process to start the program.
 program, before another one starts. Only `python -` reads from stdin.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

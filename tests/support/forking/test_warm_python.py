@@ -1,7 +1,5 @@
 """A forked script must not depend on the test that happened to start its server."""
 
-from __future__ import annotations
-
 import os
 import resource
 

@@ -4,8 +4,6 @@ Importing torch takes seconds of CPU time, importing the commands of ckptfs a te
 thousands of scripts. Each script still has a process of its own, with its own session, environment and output.
 """
 
-from __future__ import annotations
-
 import ast
 import atexit
 import contextlib

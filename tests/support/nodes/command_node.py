@@ -1,7 +1,5 @@
 """A node with an object store and a control socket for `ckptfs` commands, without a mount."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A node with an empty arena on an object store that already holds objects, without a mount."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import Counter

@@ -1,7 +1,5 @@
 """A node with an object store, without a mount. The test calls the vfs like the kernel does."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Invariant: it executes the same requests that replicator.cluster.etcd sends, and
 twice, too many operations).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A vfs and a fetcher on an object store with faults, without a mount."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -6,8 +6,6 @@ Invariants, for another program that reads the object store at any time:
 - Each evicted file exists, under its name or another one.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import Counter

@@ -10,8 +10,6 @@ Invariants:
   multipart upload is void once its key has changed. Each write gives a new ETag, as with SSE-KMS.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import hashlib

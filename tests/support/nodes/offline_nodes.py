@@ -5,8 +5,6 @@ tests.support.nodes.etcd_model, whose connections the test can cut. Contents are
 trio's, so the simulation does not wait in real time.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -6,8 +6,6 @@ commands from stdin and answers each with a `Result`: "read INO" reads a file fr
 it from the cache, and "stats" does nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

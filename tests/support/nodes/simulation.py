@@ -7,8 +7,6 @@ Invariants:
 - Only the order in sets of strings differs between processes; PYTHONHASHSEED fixes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

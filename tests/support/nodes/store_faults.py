@@ -4,8 +4,6 @@ Invariants: a rule matches calls by their properties and applies a fixed number 
 calls run. Faults are deterministic unless the test's own *decide* function is random.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 import time

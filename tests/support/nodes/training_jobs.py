@@ -1,7 +1,5 @@
 """Training jobs that save checkpoints as frameworks do, for histories of a node."""
 
-from __future__ import annotations
-
 import json
 from posixpath import basename, dirname, join
 

@@ -3,8 +3,6 @@
 `WriteOrder` is the default of the proxy. `AmazonBucket` adds the rules that need the secret key of the store.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

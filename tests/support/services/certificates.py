@@ -1,7 +1,5 @@
 """A certificate for 127.0.0.1 that only tests trust, and its key. The key is not secret, since it protects nothing."""
 
-from __future__ import annotations
-
 import functools
 import ssl
 import tempfile

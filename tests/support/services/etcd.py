@@ -4,8 +4,6 @@ Invariants: data and logs are below one directory. Each process is killed by its
 process dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import http.client
@@ -147,7 +145,7 @@ class Member:
         try:
             connection.request("GET", "/health")
             return b'"true"' in connection.getresponse().read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -1,7 +1,5 @@
 """One request and its response, which a fault of `s3_faults` can change."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Iterable, Iterator

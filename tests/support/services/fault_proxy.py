@@ -12,8 +12,6 @@ Writes are ordered as by Amazon S3 (tests.support.services.amazon); `proxy.amazo
 Faults are functions of an Exchange. Tests can use those in tests.support.services.s3_faults or write their own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl
@@ -267,7 +265,7 @@ class Connection:
                 self.client.sock = self.proxy.tls.wrap_socket(self.client.sock, server_side=True)
             while (head := self.client.head()) is not None:
                 self._serve(head)
-        except (Ended, ConnectionError, ssl.SSLError):
+        except Ended, ConnectionError, ssl.SSLError:
             pass
         except Exception as error:
             if not self.proxy._closing:

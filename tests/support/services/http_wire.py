@@ -1,7 +1,5 @@
 """Reads and writes raw HTTP/1.1 messages. They are forwarded unchanged, so that signatures and framing stay valid."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Keeps a slow machine from looking like a silent store, for clients in the process of the test."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

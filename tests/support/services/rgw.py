@@ -5,8 +5,6 @@ after a killed run. Each process is killed by its pid, and exits by itself when 
 including the buckets, is deleted at the end of the session, so tests need not delete their objects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools
@@ -338,7 +336,7 @@ def _answers(port: int) -> bool:
     try:
         connection.request("GET", "/")
         return connection.getresponse().status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
     finally:
         connection.close()

@@ -5,8 +5,6 @@ After a "stored" fault, the store has executed the request and only the response
 damage the request.
 """
 
-from __future__ import annotations
-
 import calendar
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Parses S3 requests: operation (boto3's name) and key. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from urllib.parse import parse_qsl, unquote
 

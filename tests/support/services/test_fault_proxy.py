@@ -1,7 +1,5 @@
 """Tests the fault proxy and the real object store behind it with an unmodified boto3."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import subprocess

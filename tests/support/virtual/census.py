@@ -4,8 +4,6 @@ It finds the tables of each index, the key spaces of etcd, the files of each nod
 containers that the tasks of a worker or the modules of ckptfs can reach.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -7,8 +7,6 @@ Invariants:
 - While `is_coarse`, all timers but very short sleeps fire as late as they may. So do the retries of a long outage.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 

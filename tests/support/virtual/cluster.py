@@ -12,8 +12,6 @@ Replaced are the clock, threads, random numbers, sockets and the kernel. etcd is
 MemoryStore. Arenas are real directories. The order in sets of strings follows PYTHONHASHSEED, which tests/run.sh sets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

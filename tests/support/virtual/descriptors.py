@@ -7,8 +7,6 @@ store through a mapping    WRITE at the next sync or close    nothing
 msync                      FSYNC                              nothing
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from dataclasses import dataclass, field

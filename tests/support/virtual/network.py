@@ -3,8 +3,6 @@
 Only the sockets are replaced. Clients and servers, with their retries and time limits, are those of ckptfs.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

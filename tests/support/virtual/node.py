@@ -1,7 +1,5 @@
 """A virtual node: the worker of a mount, and the system calls and commands that the kernel and users send to it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -207,7 +205,7 @@ class Node:
     async def stat(self, path: str) -> Attr | None:
         try:
             return await self._call(lambda: self._find(path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     async def makedirs(self, path: str, mode: int = 0o755, op: Op = ROOT) -> None:

@@ -4,8 +4,6 @@ A thread is a greenlet. It blocks by calling `block_on`, and other tasks run mea
 clients of etcd and of other nodes, runs unchanged.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The timing of Amazon S3 and the limits of one prefix, from its performance guidelines and from awslabs/aws-c-s3."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable

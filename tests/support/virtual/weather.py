@@ -1,7 +1,5 @@
 """The ordinary troubles of Amazon S3, which the generated jobs meet by default."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

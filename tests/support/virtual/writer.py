@@ -1,7 +1,5 @@
 """A process on a virtual node. It tells the worker how it ends, as fs.fuse.exits does for real ones."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -6,8 +6,6 @@ Writes MIB blocks `block(PATH, n)` to each file. HOW: write, mapped, or allocate
 errno of the first failed call. Data written before that remains valid.
 """
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 import os

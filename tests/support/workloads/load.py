@@ -4,8 +4,6 @@ Each round creates, writes, renames, links and removes its own files and checks 
 executed twice or not at all ends the program with a traceback. It stops after at least ROUNDS.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Random system calls on a few shared names, for tests.support.linearisability."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, NamedTuple
 

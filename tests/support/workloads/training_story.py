@@ -1,7 +1,5 @@
 """A sequence of checkpoint operations with known results, and the bucket contents allowed at each moment."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

@@ -11,8 +11,6 @@ Invariants:
   rank that renames or deletes it would miss the files of the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -13,8 +13,6 @@ Rules, each for one inode and in one transaction that can be repeated without ha
 - Anything else that cannot have its name is kept as NAME~NODE.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import time

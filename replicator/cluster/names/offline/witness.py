@@ -9,8 +9,6 @@ Invariants:
 - A witness that shows a loss is not rewritten before the node has accepted another history of etcd.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """A team moves a run of the Trainer that is in its bucket to ckptfs, as docs/mount-with-s3.md describes."""
 
-from __future__ import annotations
-
 import json
 import os
 import urllib.request

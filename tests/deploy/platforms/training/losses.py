@@ -4,8 +4,6 @@ One rank stops in the middle of a shard, so the moment of each loss is always th
 on a plain directory, without losses.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Installs the programs of this part, apart from the environment of the other tests."""
 
-from __future__ import annotations
-
 import subprocess
 import sysconfig
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Programs that change small files from three nodes at once. `pytest -s` prints their times beside the control's."""
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

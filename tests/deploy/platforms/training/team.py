@@ -1,7 +1,5 @@
 """A team's machines and bucket, mounted as docs/mount-with-s3.md says, and the programs of an ordinary user."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

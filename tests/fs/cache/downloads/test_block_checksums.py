@@ -1,7 +1,5 @@
 """A block's checksum does not depend on the order in which its ranges arrive."""
 
-from __future__ import annotations
-
 import os
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Downloads from the object store return the right bytes or an error, in limited time, and fetch little else."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """A reader asks a second copy while the first is late, and keeps only the first answer."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A short read of a large file fetches only verified pieces, and the store's tables follow their objects."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import random

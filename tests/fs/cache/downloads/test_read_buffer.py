@@ -1,7 +1,5 @@
 """A full arena does not prevent reads: they are verified, take bounded memory, and do not download a block each."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

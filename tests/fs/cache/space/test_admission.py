@@ -3,8 +3,6 @@
 A delayed writer blocks in the kernel and reacts only to SIGKILL. All writers are therefore processes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

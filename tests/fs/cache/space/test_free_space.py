@@ -1,7 +1,5 @@
 """statfs counts the copies that can be evicted as free, and no others."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

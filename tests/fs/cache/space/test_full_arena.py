@@ -1,7 +1,5 @@
 """A full arena without an object store: writes fail with ENOSPC, and deletions free space at once."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

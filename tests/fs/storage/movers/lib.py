@@ -1,7 +1,5 @@
 """Helpers for tests with real mover processes."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Parts and ranges that a mover transfers to and from a real S3 service."""
 
-from __future__ import annotations
-
 import random
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """When movers start and end."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Several jobs and steps use one covered directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

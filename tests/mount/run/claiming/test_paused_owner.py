@@ -1,7 +1,5 @@
 """A job is paused, and another one starts in its store."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

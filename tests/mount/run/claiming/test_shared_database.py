@@ -1,7 +1,5 @@
 """A job with the mount and another program commit to one file. Each commit stays, or its job fails."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The decisions of starts that share a directory, and the job to which a process belongs."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """A node whose command has failed exits without waiting for the others, and takes nothing from them."""
 
-from __future__ import annotations
-
 import random
 import signal
 import sys

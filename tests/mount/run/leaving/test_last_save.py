@@ -1,7 +1,5 @@
 """A job keeps its last save, or says that it has lost it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

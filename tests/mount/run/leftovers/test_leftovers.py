@@ -1,7 +1,5 @@
 """The RAM of ended jobs is freed on proof, and the printed commands save the rest."""
 
-from __future__ import annotations
-
 import glob
 import random
 import re

@@ -1,7 +1,5 @@
 """A job admits the nodes that can write and read its board, and no others."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A node whose start fails ends the other nodes of its step, and no others."""
 
-from __future__ import annotations
-
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace

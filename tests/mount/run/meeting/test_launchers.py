@@ -1,7 +1,5 @@
 """Nodes meet in the store, whatever has started them."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

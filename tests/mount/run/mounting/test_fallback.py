@@ -1,7 +1,5 @@
 """The nodes of a job never split between a mount and the bare directory, whenever they come."""
 
-from __future__ import annotations
-
 import signal
 import socket
 

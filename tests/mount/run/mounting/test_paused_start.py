@@ -1,7 +1,5 @@
 """The start of a job waits for a part that is paused. A refusal, a death and a signal end it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

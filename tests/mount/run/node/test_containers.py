@@ -3,8 +3,6 @@
 The containers are namespaces as Enroot makes them: one user, one group, and no_new_privs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

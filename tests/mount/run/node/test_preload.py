@@ -1,7 +1,5 @@
 """`ckptfs run` preloads the library of the direct lane for a user without root, and that breaks no program."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Signals are for the command, and a job outlives its supervisor."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

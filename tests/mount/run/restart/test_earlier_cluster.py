@@ -1,7 +1,5 @@
 """A cluster is killed at any point of an upload. Its own requests keep the RAM valid, and a user's changes do not."""
 
-from __future__ import annotations
-
 import random
 import shutil
 

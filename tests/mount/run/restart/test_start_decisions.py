@@ -1,7 +1,5 @@
 """The decisions behind a warm start: who founds the cluster, when a claim ends, and which changes etcd keeps."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A job continues with the RAM of its last start. A rule delays all uploads, so only the RAM has the saves."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

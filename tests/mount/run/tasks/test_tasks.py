@@ -1,7 +1,5 @@
 """The tasks that a launcher starts on a node share one mount. tests/deploy/platforms/slurm.py has real launchers."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Nodes join a job whose commands run."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

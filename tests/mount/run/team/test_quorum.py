@@ -1,7 +1,5 @@
 """A job recovers the quorum of its etcd after a death, and never because of silence."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """The end of a job waits for all that is slow or silent, and for nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

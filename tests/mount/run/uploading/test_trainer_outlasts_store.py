@@ -1,7 +1,5 @@
 """The real Trainer on two nodes, without root and with default settings, meets a store that pauses and is slow."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

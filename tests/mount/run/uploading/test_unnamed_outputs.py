@@ -1,7 +1,5 @@
 """`ckptfs run` keeps and awaits a file for how it was written, whatever its name."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mount.run.claiming.test_other_jobs import finish, srun

@@ -1,7 +1,5 @@
 """The catalog of a cluster, with a model of etcd."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

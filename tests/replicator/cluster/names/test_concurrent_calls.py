@@ -4,8 +4,6 @@ The nodes have no mounts (tests.support.nodes.offline_nodes), which is much fast
 their requests again. CKPTFS_CALL_HISTORIES="7 8 9" repeats histories, "100-900" runs all of these.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

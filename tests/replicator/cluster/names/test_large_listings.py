@@ -1,7 +1,5 @@
 """A large directory of a cluster is read in small steps of the event loop, and its listing is still right."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable

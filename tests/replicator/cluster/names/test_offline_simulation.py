@@ -7,8 +7,6 @@ may be left over. The nodes are those of tests.support.nodes.offline_nodes.
 CKPTFS_OFFLINE_HISTORIES="7 8 9" repeats histories, "100-900" runs all of these.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import stat

@@ -1,7 +1,5 @@
 """Versions of files that stay open, with simulated nodes and a simulated clock."""
 
-from __future__ import annotations
-
 import errno
 import os
 

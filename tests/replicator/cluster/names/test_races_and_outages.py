@@ -3,8 +3,6 @@
 Most were found by the random histories in test_offline_simulation.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Pointers and contended names after an outage of etcd, with simulated nodes."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import stat

@@ -1,7 +1,5 @@
 """Versions of files are unique and sorted by time, with any number of arenas."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A node is late when it is silent, not when it is slow or has work to do."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from replicator.cluster.transport.lateness import LATE_S, MAX_LATE_S, REMEMBER_S, Lateness

@@ -1,7 +1,5 @@
 """Messages between nodes: split at any byte, damaged data, hostile peers."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """Reading files from other nodes over real connections, with slow, silent and hostile peers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

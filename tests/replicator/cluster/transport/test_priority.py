@@ -1,7 +1,5 @@
 """Transfers to other nodes go before uploads, and do not starve them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

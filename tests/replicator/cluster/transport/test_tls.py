@@ -1,7 +1,5 @@
 """A node checks its own certificate before it joins."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fencing: only the elected node publishes to the object store, and the last copy of a file is never dropped."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The order in which a node sends the parts of several files."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

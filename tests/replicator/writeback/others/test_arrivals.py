@@ -1,7 +1,5 @@
 """Files that other programs put into the store of a running single mount."""
 
-from __future__ import annotations
-
 import os
 import random
 

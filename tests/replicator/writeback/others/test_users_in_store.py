@@ -1,7 +1,5 @@
 """Users, colleagues and Slurm change a directory store while a job runs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests of replicator.writeback.planning.plan with constructed differences."""
 
-from __future__ import annotations
-
 import itertools
 import stat
 

@@ -1,7 +1,5 @@
 """Rules with `retain`: which checkpoints stay in the object store after their deletion."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of replicator.writeback.planning.scheduler: rules decide which checkpoints are uploaded, held or skipped."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Names that change between file and directory, on a store where a file and a directory cannot share a name."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import stat

@@ -1,7 +1,5 @@
 """Files that exist only in the object store are renamed several times before the first rename is uploaded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that small files are uploaded, copied and deleted side by side, and markers in their order."""
 
-from __future__ import annotations
-
 import random
 import threading
 from functools import partial
