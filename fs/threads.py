@@ -10,12 +10,8 @@ import logging
 import mmap
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from typing import TypeVar, TypeVarTuple
 
 import trio
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 log = logging.getLogger("ckptfs.threads")
 
@@ -48,7 +44,7 @@ async def let_others_run() -> None:
     await trio.lowlevel.checkpoint()
 
 
-async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
+async def in_slices[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Yields *items*, and lets other tasks run from time to time."""
     end_s = time.perf_counter() + SLICE_S
     for item in items:
@@ -58,7 +54,7 @@ async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
             end_s = time.perf_counter() + SLICE_S
 
 
-async def in_parts(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
+async def in_parts[T](items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
     """Yields *size* items at a time, and lets other tasks run between the parts."""
     for start in range(0, len(items), size):
         if start:
@@ -75,7 +71,9 @@ def raise_first(errors: list[Exception]) -> None:
         errors.clear()
 
 
-async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
+async def for_each[T](
+    items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int
+) -> None:
     """Does *work* for each item, for up to *at_once* at the same time. Ends at the first error, and raises it."""
     all_items = list(items)
     remaining = iter(all_items)  # shared by the tasks
@@ -95,7 +93,7 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_
     raise_first(errors)
 
 
-async def run_in_thread(
+async def run_in_thread[*Ts, T](
     function: Callable[[*Ts], T],
     *args: *Ts,
     abandon_on_cancel: bool = False,

@@ -11,7 +11,7 @@ Invariants:
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -20,7 +20,6 @@ from fs.storage.base import StoreError
 from fs.storage.piece_tables import REPLICA_PREFIX
 from fs.threads import run_in_thread
 
-T = TypeVar("T")
 CHECK_S = 0.1  # between checks whether a call is late
 THREADS_PER_SLOT = 3  # one for the request, and two for calls that have lost
 
@@ -56,7 +55,7 @@ class SlotsBySource(RequestSlots):
         return self._of_nodes.setdefault(node, trio.CapacityLimiter(count))
 
 
-class CopyRequest(NamedTuple, Generic[T]):
+class CopyRequest[T](NamedTuple):
     """The steps of a request. They run in a thread.
 
     *receive* gets the answer from a copy, and raises StoreError. *keep* stores the first answer. Before that, and
@@ -68,7 +67,7 @@ class CopyRequest(NamedTuple, Generic[T]):
     fence: Callable[[], None] = lambda: None
 
 
-class CopyAnswer(NamedTuple, Generic[T]):
+class CopyAnswer[T](NamedTuple):
     """The result of a request, and the copy that sent it."""
 
     copy: StoredObject
@@ -98,7 +97,7 @@ class CopyChooser(Protocol):
     def note_failure(self, failure: Failure) -> None: ...
 
 
-class HedgedRequest(Generic[T]):
+class HedgedRequest[T]:
     """One run of *request*."""
 
     def __init__(self, request: CopyRequest[T], chooser: CopyChooser, slots: RequestSlots) -> None:

@@ -19,7 +19,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -46,7 +46,6 @@ from fs.types import Attr
 
 log = logging.getLogger("ckptfs.fetch")
 
-T = TypeVar("T")
 BAD_ATTEMPTS = 3  # minimum reads of missing, replaced or corrupt copies before an error
 BAD_WAIT_S = 0.2
 MAX_WAIT_S = 5.0
@@ -312,7 +311,9 @@ class ReplicaReader:
             raise Superseded
         return " or ".join(sorted(self._store.url(found.key) for found in used))
 
-    async def call_with_retries(self, request: CopyRequest[T], *, timeout_s: float, what: str) -> T:
+    async def call_with_retries[T](
+        self, request: CopyRequest[T], *, timeout_s: float, what: str
+    ) -> T:
         """Sends *request* to one copy after the other until it succeeds, and returns the answer.
 
         Raises Superseded, or Unreadable, for example after `BAD_ATTEMPTS` if all copies are bad.

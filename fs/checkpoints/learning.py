@@ -18,7 +18,6 @@ import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from fs.checkpoints.completeness import role_of
 from fs.checkpoints.names import (
@@ -38,7 +37,6 @@ from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import SAME_WRITE_NS
 from fs.checkpoints.vocabulary import is_log, is_tracker
 
-T = TypeVar("T")
 SAVES, ROTATIONS = 3, 2
 MAX_DIRECTORIES, MAX_STEMS, MAX_ROLES = 1000, 32, 16
 MAX_SERIES_LENGTH = 1024
@@ -197,7 +195,7 @@ class SeriesLearner:
         return any(file.mtime_ns >= second.first_ns for file in found if file is not None)
 
 
-def _use(table: dict[str, T], key: str, make: Callable[[], T], limit: int) -> T:
+def _use[T](table: dict[str, T], key: str, make: Callable[[], T], limit: int) -> T:
     """Returns an entry of a table, which is new if it is missing. Evicts the least recently used one."""
     table[key] = entry = table.pop(key) if key in table else make()
     if len(table) > limit:

@@ -6,7 +6,7 @@ Invariant: a record names versions of files. It stays true if the files are dele
 import stat
 import zlib
 from collections.abc import Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import xxhash
@@ -15,7 +15,6 @@ from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.errors import CkptfsError
 from fs.types import InodeNumber
 
-T = TypeVar("T")
 FORMAT = 1  # the first byte of a record
 MAX_FILES = 60_000  # of a checkpoint: the keeper has several of them in memory and in each record
 MAX_RECORD_BYTES = 256 << 20
@@ -293,7 +292,7 @@ def pack(record: object) -> bytes:
     return bytes([FORMAT]) + zlib.compress(msgspec.msgpack.encode(record), 1)
 
 
-def unpack(kind: type[T], data: bytes) -> T:
+def unpack[T](kind: type[T], data: bytes) -> T:
     """Decodes the result of `pack`. Raises UnreadableRecord."""
     if data[:1] != bytes([FORMAT]):
         raise UnreadableRecord("a record of checkpoints has an unknown format; upgrade this node")

@@ -20,7 +20,7 @@ import os
 import struct
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -35,7 +35,6 @@ from fs.syscalls import copy_file_range
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, FH_CACHED, FH_INO_MASK, FH_WRITABLE
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.waiting")
 
 COPY_PIECE_BYTES = 64 << 20  # the kernel asks for the rest
@@ -235,7 +234,7 @@ class DataRequests:
     def _is_on_disk(self, request: memoryview | bytes) -> bool:
         return self._arena.is_on_disk(protocol.fh_of(request) & FH_INO_MASK)
 
-    async def _on_disk(self, request: bytes, call: Callable[[int], T]) -> T:
+    async def _on_disk[T](self, request: bytes, call: Callable[[int], T]) -> T:
         """Calls a function in a thread, with a descriptor of the request's file. Raises OSError."""
         assert self._arena.disk is not None
         self._arena.places.require_written(data_name(protocol.fh_of(request) & FH_INO_MASK))

@@ -8,7 +8,6 @@ Invariants:
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
@@ -16,8 +15,6 @@ from fs.fuse.exits import age_s, process_of
 from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.paths import ObjectKeys
 
-K = TypeVar("K")
-V = TypeVar("V")
 MAX_REMEMBERED = 16_384
 COUNTED_S, FORGOTTEN_S = 0.5, 60.0  # shorter waits do not count, nor do those this long ago
 SHARED_S = 0.25  # an answer is shared for as long as it has taken, but no longer than this
@@ -86,7 +83,7 @@ class FirstLooks:
             self._waiting.pop(directory).set()
 
 
-def _remember(table: dict[K, V], key: K, value: V) -> None:
+def _remember[K, V](table: dict[K, V], key: K, value: V) -> None:
     """Sets a value, and forgets the one that was set least recently if there are too many."""
     table.pop(key, None)
     table[key] = value

@@ -17,7 +17,6 @@ import mmap
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
 import xxhash
@@ -34,7 +33,6 @@ from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import Attr, Fault
 
-T = TypeVar("T")
 RANGE_BYTES = MIN_BLOCK_BYTES
 WRITE_BYTES = 1 << 20  # written at a time, because each write blocks the event loop
 MOVING_ATTEMPTS, MOVING_S = 4, 0.3  # for objects that are being renamed
@@ -81,7 +79,7 @@ class Repairer:
                     self._fault("scrub:fetched")
                     await self._write(file, offset, memoryview(data))
 
-    async def _from_any_copy(
+    async def _from_any_copy[T](
         self, file: StableFile, read: Callable[[StoredObject], Awaitable[T]]
     ) -> T:
         """Returns the result of *read* for the first copy with which it succeeds. Raises RepairFailed, FileChanged."""

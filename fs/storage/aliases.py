@@ -21,7 +21,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fs.storage.base import (
     ABSENT,
@@ -53,7 +53,6 @@ LINK_ETAG = "rclonelink:"  # is put before the ETag of the object
 MAX_REMEMBERED = 100_000
 HEADS_AT_ONCE = 16
 
-T = TypeVar("T")
 Parts = list[tuple[int, str]]
 
 
@@ -147,13 +146,13 @@ class AliasedStore:
             return None
         return ObjectInfo(key, 0, ABSENT, info.modified_ns, {})
 
-    def _remember(self, table: dict[str, T], key: str, value: T) -> None:
+    def _remember[T](self, table: dict[str, T], key: str, value: T) -> None:
         with self._lock:
             table[key] = value
             if len(table) > MAX_REMEMBERED:
                 del table[next(iter(table))]
 
-    def _forget(self, table: dict[str, T], key: str) -> None:
+    def _forget[T](self, table: dict[str, T], key: str) -> None:
         with self._lock:
             table.pop(key, None)
 

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -29,7 +29,6 @@ from fs.storage.owner import UNDECODABLE
 
 NOTE_BYTES = 16 << 20
 ERRORS = (OSError, CkptfsError)
-T = TypeVar("T")
 _DIRECTORY = os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -114,7 +113,7 @@ class DirectoryBoard:
             status = os.fstat(file.fileno())
             return file.read(NOTE_BYTES) or b"", status
 
-    def peek(self, name: str, kind: type[T]) -> tuple[T | None, int]:
+    def peek[T](self, name: str, kind: type[T]) -> tuple[T | None, int]:
         """Returns a note in JSON and its time in ns; (None, 0) if it is missing, (None, -1) if private or damaged."""
         try:
             data, status = self.look(name)

@@ -9,7 +9,7 @@ Invariant: a manifest is validated before it is used. It can name only keys of i
 """
 
 import stat
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -26,7 +26,6 @@ from fs.storage.local_ids import local_gid, local_uid
 from fs.storage.object_metadata import PREFIX, is_usable_part
 from fs.types import InodeNumber
 
-T = TypeVar("T")
 UNFINISHED, RETENTION_KEY = f"{MANIFESTS}unfinished/", f"{MANIFESTS}retention.json"
 LESSONS_KEY = f"{MANIFESTS}lessons.json"
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=(1 << 63) - 1)]
@@ -133,7 +132,7 @@ def unfinished_key(series: str) -> str:
     return f"{UNFINISHED}{series_id(series)}.json"
 
 
-def read_record(store: ObjectStore, key: str, kind: type[T]) -> T | None:
+def read_record[T](store: ObjectStore, key: str, kind: type[T]) -> T | None:
     """Returns a record of the store, or None. Blocks. Raises StoreError; StoreRefused if it is invalid."""
     try:
         return msgspec.json.decode(store.read(key, MAX_RECORD_BYTES)[0], type=kind)

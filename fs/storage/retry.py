@@ -15,7 +15,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -34,7 +34,6 @@ from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
 
-T = TypeVar("T")
 FIRST_S, CAP_S = 0.2, 30.0
 REFUSED_FIRST_S, REFUSED_CAP_S = 2.0, 60.0
 LOG_EVERY_S = 60.0
@@ -92,7 +91,7 @@ class RetryDeadline:
             self.at_s = min(self.at_s, trio.current_time() + REFUSED_S)
 
 
-def until_answered(
+def until_answered[T](
     request: Callable[[], T], patience_s: float, on_progress: Callable[[], None]
 ) -> T:
     """Sends a request of a mount's start, and with infinite patience repeats it until it is answered. Blocks.
@@ -168,7 +167,7 @@ class StoreCaller:
         self._wake_refused.set()
         self._wake_refused = trio.Event()
 
-    async def call(
+    async def call[T](
         self,
         key: str,
         action: str,
@@ -179,12 +178,14 @@ class StoreCaller:
         request = partial(run_in_thread, function, limiter=limiter or self.limiter)
         return await self._call(key, action, request, waits_if_refused=True)
 
-    async def attempt(self, key: str, action: str, function: Callable[[], T]) -> T:
+    async def attempt[T](self, key: str, action: str, function: Callable[[], T]) -> T:
         """Like `call`, but raises KeyRefused if the store refuses. The key stays in `troubles` until `accept`."""
         request = partial(run_in_thread, function, limiter=self.limiter)
         return await self.attempt_async(key, action, request)
 
-    async def attempt_async(self, key: str, action: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def attempt_async[T](
+        self, key: str, action: str, request: Callable[[], Awaitable[T]]
+    ) -> T:
         """Like `attempt`, for a request that has its own thread and limiter."""
         try:
             return await self._call(key, action, request, waits_if_refused=False)
@@ -228,7 +229,7 @@ class StoreCaller:
             del self._refusals[key]
             self.troubles.pop(key, None)
 
-    async def _call(
+    async def _call[T](
         self,
         key: str,
         action: str,

@@ -9,7 +9,6 @@ Invariants:
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Hashable
-from typing import TypeVar
 
 import trio
 
@@ -27,7 +26,6 @@ from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.discovery")
 
-T = TypeVar("T")
 WAIT_CAP_S = 5.0
 REFUSED_ATTEMPTS = 2
 REFUSED_WAIT_S = 0.5
@@ -47,7 +45,7 @@ class RetryingClient:
         self._limiter = trio.CapacityLimiter(concurrency)
         self.concurrency = concurrency
 
-    async def ask(self, action: str, key: str, call: Callable[[], T]) -> T:
+    async def ask[T](self, action: str, key: str, call: Callable[[], T]) -> T:
         """Returns the result of *call*. *action* and *key* are for messages.
 
         Raises ObjectMissing, ObjectChanged, TransferDamaged (after BAD_ATTEMPTS), AccessDenied, and FsError EIO after

@@ -1,18 +1,16 @@
 """Gives files of similar sizes a queue of their own, so that a small file never waits behind large ones."""
 
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
 
 import trio
 
 from fs.storage.checksums import MIN_BLOCK_BYTES, hash_threads
 
-T = TypeVar("T")
 HASH_THREADS = hash_threads()
 CLASS_FACTOR = 4  # between the limits of two classes: 8 MiB, 32 MiB, 128 MiB and so on
 
 
-class BySize(Generic[T]):
+class BySize[T]:
     """One object for each class of sizes. *make* gets the largest size of the class."""
 
     def __init__(self, make: Callable[[int], T]) -> None:

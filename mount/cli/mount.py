@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -57,7 +57,6 @@ if TYPE_CHECKING:
     from mount.daemon.bootstrap.enrolment import Enrolment
 
 S3_FLAGS = ("endpoint_url", "region", "profile")
-Command = TypeVar("Command", bound=Callable[..., Any])
 HELP_COLUMN = 24
 LONG_WAIT_S = 5.0  # a script is told of a longer wait for the cluster
 SECTIONS = {
@@ -101,7 +100,9 @@ class _Sections(click.Command):
                     formatter.write(head + ("\n" + " " * HELP_COLUMN).join(lines) + "\n")
 
 
-def _option(flag: str, text: str, *name: str, **details: Any) -> Callable[[Command], Command]:
+def _option[Command: Callable[..., Any]](
+    flag: str, text: str, *name: str, **details: Any
+) -> Callable[[Command], Command]:
     """Returns the option "--NAME METAVAR". Without a METAVAR it is a switch, which is None unless it is given."""
     flag, _, metavar = flag.partition(" ")
     details |= {"metavar": metavar} if metavar else {"is_flag": True, "default": None}

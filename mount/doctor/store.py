@@ -6,7 +6,7 @@ Invariant: it changes only its own objects below `.ckptfs-tier/probes/`, and not
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from fs.errors import CkptfsError
 from fs.storage.aliases import AliasedStore
@@ -16,7 +16,6 @@ from fs.storage.s3.store import S3Store
 from mount.config.settings import Settings
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 
-T = TypeVar("T")
 NAME = "object store"
 DATA = b"written by ckptfs doctor\n"
 TIMEOUT_S = 10.0
@@ -25,7 +24,7 @@ _UPLOADED_AGAIN = "renamed files are uploaded again"
 _PARTS_STAY = "parts of interrupted uploads stay in the bucket"
 
 
-def _with_retries(request: Callable[[], T]) -> T:
+def _with_retries[T](request: Callable[[], T]) -> T:
     for _ in range(RETRIES):
         try:
             return request()
@@ -45,7 +44,7 @@ class StoreTrial:
         self.accepted: list[str] = []
         self.findings: list[DoctorFinding] = []
 
-    def _try(
+    def _try[T](
         self, action: str, permission: str, request: Callable[[], T], effect: str = ""
     ) -> T | None:
         """Returns the result of a request, or None. *effect*: of a refusal, if a mount works nevertheless."""

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from fs.checkpoints.aside import ROLLBACK, folder_name
 from fs.checkpoints.kinds import LOG, kind_of
@@ -34,16 +34,15 @@ from fs.storage.manifests import (
 )
 from mount.console.output import say_remark
 from mount.login.job import read_job
-from mount.protocol.answers import AsideAnswer, CheckpointsAnswer, DoubtedFile, FileReport
+from mount.protocol.answers import Answer, AsideAnswer, CheckpointsAnswer, DoubtedFile, FileReport
 from mount.protocol.calls import UNREADABLE, WithoutMount, path_of
 from mount.protocol.errors import CommandError, Denied, NoSuchFile, Unsupported
-from mount.protocol.requests import AnswerT, AsideRequest, CheckpointsRequest, Request
+from mount.protocol.requests import AsideRequest, CheckpointsRequest, Request
 
 MAX_RECORDS = 1000
 HALF_CUT = "the upload of this save has not changed all its names"
 MIXTURE = "only some files of the last complete save were replaced"
 _KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
-T = TypeVar("T")
 
 
 class PlainStore(WithoutMount):
@@ -103,7 +102,7 @@ class PlainStore(WithoutMount):
         except OSError as error:
             raise CommandError(f"{relative}: {error.strerror}") from None
 
-    def answer(self, request: Request[AnswerT]) -> AnswerT:
+    def answer[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT:
         if isinstance(request, CheckpointsRequest):
             return cast("AnswerT", self.facts)
         if isinstance(request, AsideRequest):
@@ -201,12 +200,12 @@ class PlainStore(WithoutMount):
             return os.lstat(self.local_path(path_of(key)))
         return None
 
-    def _record(self, key: str, kind: type[T]) -> T | None:
+    def _record[T](self, key: str, kind: type[T]) -> T | None:
         with contextlib.suppress(StoreError):
             return read_record(self.objects, key, kind)
         return None
 
-    def _records(self, prefix: str, kind: type[T]) -> Iterator[T | None]:
+    def _records[T](self, prefix: str, kind: type[T]) -> Iterator[T | None]:
         with contextlib.suppress(StoreError):
             for key in itertools.islice(list_records(self.objects, prefix), MAX_RECORDS):
                 yield self._record(key, kind)

@@ -29,7 +29,6 @@ from mount.protocol.commands import COMMANDS, FORWARDED, Role
 from mount.protocol.errors import CommandError, NoElectedNode
 from mount.protocol.permissions import MOUNT_OWNER, Caller, caller, hide_names
 from mount.protocol.requests import (
-    AnswerT,
     ImportRequest,
     LookRequest,
     RecoveredRequest,
@@ -98,7 +97,7 @@ class Coordinator:
 
     # asking
 
-    async def ask(
+    async def ask[AnswerT: Answer](
         self,
         request: Request[AnswerT],
         retry_s: float = 0.0,
@@ -122,7 +121,7 @@ class Coordinator:
             await trio.sleep(poll_s(began_s))
         return None
 
-    async def require(
+    async def require[AnswerT: Answer](
         self, request: Request[AnswerT], retry_s: float = ELECTION_S, *, job: Job | None = None
     ) -> AnswerT:
         """Like `ask` for a request to the publisher, but raises NoElectedNode without an answer."""
@@ -176,7 +175,7 @@ class Coordinator:
         self.problem = f"{reason}, so the uploads of other nodes are unknown"
         return {}
 
-    async def _ask_publisher(
+    async def _ask_publisher[AnswerT: Answer](
         self, request: Request[AnswerT], job: Job, user: Caller
     ) -> AnswerT | None:
         if self._cluster is None or self._leader is None:
@@ -189,7 +188,9 @@ class Coordinator:
                 return await self._forwarders[Role.PUBLISHER].ask(self._leader.node, request, user)
         return None
 
-    async def _ask_keeper(self, request: Request[AnswerT], user: Caller) -> AnswerT | None:
+    async def _ask_keeper[AnswerT: Answer](
+        self, request: Request[AnswerT], user: Caller
+    ) -> AnswerT | None:
         name = "" if self._cluster is None else self._cluster.names.election.elected_name()
         if self._cluster is None or name in ("", self._cluster.node):
             return await self._run_if_keeper(request)
@@ -233,7 +234,7 @@ class Coordinator:
         outcome = await outcome_of(run(request))
         return None if outcome is None else wire.encode_reply(outcome)
 
-    async def _run_if_publisher(self, request: Request[AnswerT]) -> AnswerT | None:
+    async def _run_if_publisher[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT | None:
         if self._cluster is None or self._leader is None or not self._leader.is_here:
             return None
         term = self._leader.term
@@ -248,7 +249,7 @@ class Coordinator:
             raise outcome
         return self._hidden(outcome)
 
-    async def _run_if_keeper(self, request: Request[AnswerT]) -> AnswerT | None:
+    async def _run_if_keeper[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT | None:
         """Runs a request of the keeper. Its changes compare the lease themselves, so no term is checked here."""
         keeper = self._keeper
         if keeper is None or not keeper.book.is_open:
@@ -264,8 +265,8 @@ class Coordinator:
             return await self._run(request, Job()) if keeper.book.is_open else None
         return None
 
-    async def _run(self, request: Request[AnswerT], job: Job) -> AnswerT | None:
+    async def _run[AnswerT: Answer](self, request: Request[AnswerT], job: Job) -> AnswerT | None:
         return cast("AnswerT | None", await self._execute(request, job))
 
-    def _hidden(self, answer: AnswerT | None) -> AnswerT | None:
+    def _hidden[AnswerT: Answer](self, answer: AnswerT | None) -> AnswerT | None:
         return None if answer is None else hide_names(answer, self._index)

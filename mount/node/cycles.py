@@ -6,7 +6,7 @@ Invariants:
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
     from fs.cache.options import CacheOwner
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from replicator.saves.site import Site
     from replicator.writeback.context import Commits, RemoteFiles
     from replicator.writeback.others.object_check import ObjectRecords
-
-T = TypeVar("T")
 
 
 class Cycles:
@@ -83,7 +81,7 @@ class Cycles:
             raise RuntimeError(f"parts are needed, but were not built: {', '.join(names)}")
 
 
-class Forward(Generic[T]):
+class Forward[T]:
     """The forward declaration of one part or function."""
 
     def __init__(self) -> None:

@@ -26,10 +26,10 @@ from fs.threads import in_slices
 from mount.node.cluster.resting import RestingSeries
 from mount.node.coordinator import POLL_S, Coordinator, poll_s
 from mount.node.core import Core
-from mount.protocol.answers import AcceptAnswer
+from mount.protocol.answers import AcceptAnswer, Answer
 from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
-from mount.protocol.requests import AcceptRequest, AnswerT, LookRequest, RecoveredRequest, Request
+from mount.protocol.requests import AcceptRequest, LookRequest, RecoveredRequest, Request
 from replicator.cluster.etcd import REQUEST_S, EtcdError
 from replicator.saves.evidence.listing import is_pointer
 from replicator.saves.keeper import Keeper
@@ -121,7 +121,9 @@ class Keeping:
             or kind_of(key, in_save=bool(recognise(key, policy.rule_for(key).pattern))) in OF_SAVE
         ]
 
-    async def ask(self, request: Request[AnswerT], timeout_s: float) -> AnswerT | None:
+    async def ask[AnswerT: Answer](
+        self, request: Request[AnswerT], timeout_s: float
+    ) -> AnswerT | None:
         """Returns the keeper's answer, or None if there is none within *timeout_s*. Raises CommandError."""
         with trio.move_on_after(timeout_s):
             return await self._coordinator.ask(request, math.inf)

@@ -3,7 +3,7 @@
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from fs.cache.arena import Arena
 from fs.metadata.catalog import no_fault
@@ -16,8 +16,6 @@ from fs.storage.retry import until_answered
 from fs.types import Fault
 from mount.config.patience import Patience, patience_of
 from mount.config.settings import Settings
-
-T = TypeVar("T")
 
 
 class StoreClaim(NamedTuple):
@@ -59,6 +57,6 @@ class Resources:
     def patience(self) -> Patience:
         return patience_of(self.settings, self.given, is_job=self.is_job)
 
-    def ask_store(self, request: Callable[[], T]) -> T:
+    def ask_store[T](self, request: Callable[[], T]) -> T:
         """Sends a request of the start. A job repeats it while the store is silent. Blocks. Raises StoreError."""
         return until_answered(request, self.patience.read_timeout_s, self.on_progress)

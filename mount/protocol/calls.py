@@ -11,8 +11,8 @@ import msgspec
 from fs.errors import CkptfsError
 from fs.storage.object_metadata import name_of_part
 from mount.protocol import client
-from mount.protocol.answers import FileReport, Notice
-from mount.protocol.requests import AnswerT, LsRequest, PathRequest, Request
+from mount.protocol.answers import Answer, FileReport, Notice
+from mount.protocol.requests import LsRequest, PathRequest, Request
 from mount.system import run_dir
 
 ANSWER_TIMEOUT_S = 30.0  # the supervisor replaces a worker that hangs sooner
@@ -24,7 +24,7 @@ class WithoutMount(run_dir.RunDir, abc.ABC):
     """Takes the place of a mount, and answers without a worker (mount.login.store)."""
 
     @abc.abstractmethod
-    def answer(self, request: Request[AnswerT]) -> AnswerT: ...
+    def answer[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT: ...
 
     @abc.abstractmethod
     def entries(self, relative: str) -> Iterator[FileReport]: ...
@@ -38,7 +38,7 @@ class WithoutMount(run_dir.RunDir, abc.ABC):
         """Returns why a job may have saves below a key that are missing here, or ""."""
 
 
-def ask_worker(
+def ask_worker[AnswerT: Answer](
     run: run_dir.RunDir,
     request: Request[AnswerT],
     on_notice: Callable[[Notice], None] | None = None,
@@ -77,7 +77,9 @@ def _has_no_limit(run: run_dir.RunDir) -> bool:
     return "give_up_s" not in active.given_keys(run)
 
 
-def ask_within(run: run_dir.RunDir, request: Request[AnswerT], limit_s: float) -> AnswerT:
+def ask_within[AnswerT: Answer](
+    run: run_dir.RunDir, request: Request[AnswerT], limit_s: float
+) -> AnswerT:
     """Like `ask_worker`, but also gives up on a worker that is alive and waits for something else."""
     end_s = time.monotonic() + limit_s
 
@@ -102,7 +104,7 @@ def entries(run: run_dir.RunDir, relative: str, *, is_brief: bool = False) -> It
             return
 
 
-def ask_about(
+def ask_about[AnswerT: Answer](
     path: str, request: PathRequest[AnswerT], on_notice: Callable[[Notice], None] | None = None
 ) -> AnswerT:
     """Sends a request about a path, which need not exist, to its mount.

@@ -10,13 +10,14 @@ import msgspec
 from fs.errors import CkptfsError
 from mount.protocol import wire
 from mount.protocol.answers import (
+    Answer,
     FileResult,
     Notice,
     PerFileAnswer,
     ResultBatch,
 )
 from mount.protocol.errors import NoSuchFile
-from mount.protocol.requests import AnswerT, Request
+from mount.protocol.requests import Request
 from mount.system.unix_socket import short_address
 
 CLIENT_S = 10.0
@@ -26,7 +27,7 @@ class ConnectionLost(CkptfsError):
     """The worker died; its successor can answer."""
 
 
-def ask(
+def ask[AnswerT: Answer](
     path: Path,
     request: Request[AnswerT],
     silence_s: float | None = CLIENT_S,
@@ -48,7 +49,7 @@ def ask(
     return reply
 
 
-def _replies(
+def _replies[AnswerT: Answer](
     path: Path, request: Request[AnswerT], silence_s: float | None
 ) -> Generator[AnswerT | Notice]:
     try:

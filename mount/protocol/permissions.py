@@ -12,7 +12,7 @@ import socket
 import stat
 import struct
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -30,9 +30,6 @@ NAMING_FIELDS = frozenset("key path writing lost paths".split())  # hold names o
 _PEER = struct.Struct("iII")  # struct ucred of unix(7): pid, uid, gid
 _SO_PEERGROUPS = 59
 _GROUPS_BYTES = 1024  # the limit of Python's getsockopt: 256 groups
-
-
-Reply = TypeVar("Reply", bound=Answer | Notice)
 
 
 class Caller(NamedTuple):
@@ -87,7 +84,7 @@ def _require(attr: Attr, wanted: int, path: bytes) -> None:
         raise Denied(f"permission denied: {path.decode(errors='replace') or '.'}")
 
 
-def hide_names(reply: Reply, index: Index) -> Reply:
+def hide_names[Reply: Answer | Notice](reply: Reply, index: Index) -> Reply:
     """Returns an answer or a notice without the names of files that the caller may not see."""
     if caller.get().is_manager:
         return reply

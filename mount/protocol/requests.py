@@ -3,20 +3,18 @@
 A *path* is relative to the mount. A worker ignores fields that its release does not know.
 """
 
-from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args
+from typing import Annotated, Any, Literal, cast, get_args
 
 import msgspec
 
 from fs.types import InodeNumber
 from mount.protocol import answers
 
-AnswerT = TypeVar("AnswerT", bound=answers.Answer)
-_Answer_co = TypeVar("_Answer_co", bound=answers.Answer, covariant=True)
 Tier = Literal["durable", "replicated"]
 DrillSource = Literal["", "durable", "peers"]
 
 
-class Request(msgspec.Struct, Generic[_Answer_co], tag_field="command", omit_defaults=True):
+class Request[AnswerT: answers.Answer](msgspec.Struct, tag_field="command", omit_defaults=True):
     """A command with its arguments."""
 
     @classmethod
@@ -25,12 +23,12 @@ class Request(msgspec.Struct, Generic[_Answer_co], tag_field="command", omit_def
         return str(cls.__struct_config__.tag)
 
     @classmethod
-    def answer_type(cls) -> type[_Answer_co]:
+    def answer_type(cls) -> type[AnswerT]:
         """Returns the class of the answer."""
-        return cast("type[_Answer_co]", get_args(vars(cls)["__orig_bases__"][0])[0])
+        return cast("type[AnswerT]", get_args(vars(cls)["__orig_bases__"][0])[0])
 
 
-class PathRequest(Request[_Answer_co]):
+class PathRequest[AnswerT: answers.Answer](Request[AnswerT]):
     """A command about the files at or below a path."""
 
     path: bytes = b""

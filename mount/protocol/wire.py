@@ -10,20 +10,19 @@ Invariant: every release ignores keys that it does not know, so a new field need
 
 import base64
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
 from mount.protocol import answers, errors, requests
 from mount.protocol.answers import Answer, Notice
 from mount.protocol.errors import CommandError
-from mount.protocol.requests import AnswerT, Request
+from mount.protocol.requests import Request
 
 LINE_BYTES = 1 << 16  # of a request
 ANSWER_BYTES = 1 << 24
 
 Fields = dict[str, Any]
-_Reply = TypeVar("_Reply", bound=Answer | Notice)
 
 
 class _Packed(NamedTuple):
@@ -133,7 +132,7 @@ def encode_reply(reply: Answer | Notice | CommandError) -> bytes:
     return msgspec.json.encode(line)
 
 
-def decode_reply(line: bytes, request: Request[AnswerT]) -> AnswerT | Notice:
+def decode_reply[AnswerT: Answer](line: bytes, request: Request[AnswerT]) -> AnswerT | Notice:
     """Decodes a reply to *request*. Raises the CommandError that the line holds, or msgspec.DecodeError."""
     fields = msgspec.json.decode(line, type=Fields)
     if text := fields.get("error"):
@@ -144,7 +143,7 @@ def decode_reply(line: bytes, request: Request[AnswerT]) -> AnswerT | Notice:
     return _gather(fields, next((kind for key, kind in _NOTICES.items() if key in keys), Notice))
 
 
-def _gather(line: Fields, kind: type[_Reply]) -> _Reply:
+def _gather[Reply: Answer | Notice](line: Fields, kind: type[Reply]) -> Reply:
     fields = {}
     for field in kind.__struct_fields__:
         section, key = _place_of(kind, field)

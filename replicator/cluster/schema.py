@@ -28,7 +28,7 @@ Invariant: values from etcd are validated (BadRecord): another version of ckptfs
 written them.
 """
 
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -36,7 +36,6 @@ from fs.types import InodeNumber
 from replicator.cluster.etcd import EtcdError
 
 FORMAT = 4
-T = TypeVar("T")
 
 
 class BadRecord(EtcdError):
@@ -180,7 +179,7 @@ def encode(value: object) -> bytes:
     return msgspec.msgpack.encode(value)
 
 
-def decode(kind: type[T], key: bytes, value: bytes) -> T:
+def decode[T](kind: type[T], key: bytes, value: bytes) -> T:
     """Decodes the value of a key. Raises BadRecord."""
     try:
         return msgspec.msgpack.decode(value, type=kind)

@@ -13,7 +13,6 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable
-from typing import TypeVar, TypeVarTuple
 
 import trio
 
@@ -32,8 +31,6 @@ from replicator.replicas.locations import ReplicaLocations
 
 log = logging.getLogger("ckptfs.peers")
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 MIN_FILE_BYTES = 4 << 20  # takes 1.6 ms or more; a question takes 0.1 ms
 SPAN_BYTES = 128 << 20  # its blocks have the same broker, so that one question covers them
 MAX_WAIT_S = 60.0
@@ -128,7 +125,7 @@ class SharedReads:
             return self._broker.name_reader_of_many(block, count, self._node)
         return await self._ask(broker, self._peers.who_has_blocks, broker, *block, count)
 
-    async def _ask(self, node: str, question: Callable[[*Ts], T], *arguments: *Ts) -> T:
+    async def _ask[*Ts, T](self, node: str, question: Callable[[*Ts], T], *arguments: *Ts) -> T:
         """Returns the answer of a node. Raises StoreError, also as soon as the node is late."""
         outcomes: list[T | StoreError] = []
 

@@ -10,7 +10,6 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 import trio
@@ -53,7 +52,6 @@ from replicator.saves.recovery_rules.undo import UndoRefusal
 from replicator.saves.review import Reviewer
 from replicator.saves.site import Names, Site, StoreSide
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 NOTES, FOLLOWED = "notes", "followed"  # ids of records
@@ -653,7 +651,7 @@ async def _attempt_recovery(
     return last
 
 
-async def _retried(action: str, step: Callable[[], Awaitable[T]]) -> T:
+async def _retried[T](action: str, step: Callable[[], Awaitable[T]]) -> T:
     """Runs a step until it succeeds. An error (an outage, a full database, a bug) must not end the worker."""
     failures = 0
     while True:

@@ -9,7 +9,7 @@ import contextlib
 import json
 import logging
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeVarTuple
+from typing import NamedTuple
 
 import trio
 
@@ -18,7 +18,6 @@ from fs.storage.base import ObjectStore, PendingUpload, StoreRefused
 
 log = logging.getLogger("ckptfs.ledger")
 
-Ts = TypeVarTuple("Ts")
 MAX_CLOCK_SKEW_NS = 15 * 60 * 10**9  # the most that S3 accepts
 
 
@@ -167,7 +166,7 @@ def list_upload_ids(store: ObjectStore, key: str) -> list[str] | None:
         return None
 
 
-def start_once(
+def start_once[*Ts](
     store: ObjectStore, entry: UploadEntry, begin: Callable[[*Ts], str]
 ) -> Callable[[*Ts], str]:
     """Wraps *begin*, which starts an upload, for retries: first aborts the upload of an attempt without an answer."""

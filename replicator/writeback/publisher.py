@@ -13,7 +13,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -58,7 +58,6 @@ from replicator.writeback.transfer.running_uploads import RunningUploads
 from replicator.writeback.transfer.temporary_objects import TemporaryObjects
 from replicator.writeback.transfer.unsure_keys import UnsureKeys
 
-T = TypeVar("T")
 _Writers = tuple[CutContents, Parts, SpareCopies, ObjectChanges]
 log = logging.getLogger("ckptfs.upload")
 
@@ -276,7 +275,7 @@ class Publisher:
             await trio.sleep(SETTLE_S)
             self._wakeup = trio.Event()
 
-    async def _guarded(self, step: Callable[[], Awaitable[T]]) -> T | None:
+    async def _guarded[T](self, step: Callable[[], Awaitable[T]]) -> T | None:
         """Returns the result of a step. An error (a full database, a bug) must not end the worker of the mount."""
         try:
             return await step()

@@ -6,11 +6,10 @@ tests/conftest.py selects the tests of a tier.
 import functools
 import os
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
-T = TypeVar("T")
 LONG_VARIABLE = "CKPTFS_TEST_LONG"
 TABLE = Path(__file__).resolve().parents[1] / "tiers.txt"
 
@@ -43,7 +42,7 @@ def tiers_in(file: str) -> set[str]:
     return {tier_of(file), *listed}
 
 
-def by_tier(default: T, long: T) -> T:
+def by_tier[T](default: T, long: T) -> T:
     """Returns the number of rounds or seeds for the tier that runs."""
     return long if os.environ.get(LONG_VARIABLE) else default
 

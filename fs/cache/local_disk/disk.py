@@ -15,15 +15,12 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
 from fs.syscalls import close_outside_loop, open_if_cached
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, SpaceUse
-
-T = TypeVar("T")
 
 SUFFIX = ".data"
 LOOP_WAIT_S = 1.0
@@ -200,11 +197,11 @@ class Disk:
 
     # calls
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Calls a function that uses the disk, in a thread. If the caller is cancelled, the thread goes on."""
         return await run_in_thread(self._timed, call, abandon_on_cancel=True, limiter=self._limiter)
 
-    async def run_with_file(self, fd: int, call: Callable[[int], T]) -> T:
+    async def run_with_file[T](self, fd: int, call: Callable[[int], T]) -> T:
         """Like `run`, with a duplicate of *fd*, because the thread can outlive the open.
 
         A file object would cost an fstat, which on a shared filesystem asks the server.
@@ -222,7 +219,7 @@ class Disk:
         close = weakref.finalize(call_and_close, close_outside_loop, duplicate)
         return await self.run(call_and_close)
 
-    def _timed(self, call: Callable[[], T]) -> T:
+    def _timed[T](self, call: Callable[[], T]) -> T:
         """Makes a short call to the disk, so that `problem` notices if it takes long."""
         self._running[key := object()] = time.monotonic()
         try:

@@ -27,7 +27,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -39,8 +39,6 @@ from fs.storage.object_metadata import name_of_part
 from fs.syscalls import cached_fstat, close_outside_loop, libc
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, SpaceUse
-
-T = TypeVar("T")
 
 CLOSED, UNSAVED = ".closed", "unsaved"
 MAX_KEY_BYTES = 1000  # XFS has no longer symlinks
@@ -156,7 +154,7 @@ class Overflow(Disk):
             os.close(self._kept.popitem()[1])
         super().close()
 
-    def _use_kept(self, name: str, call: Callable[[int], T]) -> T | None:
+    def _use_kept[T](self, name: str, call: Callable[[int], T]) -> T | None:
         """Calls a function with the descriptor of a file. None in a thread, which asks the store itself."""
         with self._lock:
             is_kept = name in self._kept and threading.get_ident() == self._loop_thread
@@ -327,7 +325,7 @@ class Overflow(Disk):
         self.last_error = error.strerror or str(error)
         super().note_error(error)
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         try:
             return await super().run(call)
         except OSError as error:
@@ -335,7 +333,7 @@ class Overflow(Disk):
                 self.note_refusal()
             raise
 
-    async def run_with_file(self, fd: int, call: Callable[[int], T]) -> T:
+    async def run_with_file[T](self, fd: int, call: Callable[[int], T]) -> T:
         """Also starts the write-back now and then. Otherwise the store may be idle until the sync at the close."""
         if (now_s := time.monotonic()) < self._write_behind_s.get(fd, 0.0):
             return await super().run_with_file(fd, call)

@@ -22,8 +22,8 @@ from mount.bench.targets import PREFIX
 from mount.config.loader import LoadedSettings
 from mount.config.settings import Settings
 from mount.protocol import client
+from mount.protocol.answers import Answer
 from mount.protocol.requests import (
-    AnswerT,
     EvictRequest,
     Request,
     StatusRequest,
@@ -83,7 +83,7 @@ class PrivateMount:
         status = client.ask(self.run.control, StatusRequest(), REPLY_TIMEOUT_S).status
         return int(status["durable"]["pending_objects"])
 
-    def _ask(self, request: Request[AnswerT]) -> AnswerT:
+    def _ask[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT:
         return client.ask(self.run.control, request, REPLY_TIMEOUT_S)
 
     def reset_peak(self) -> None:

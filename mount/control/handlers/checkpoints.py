@@ -18,6 +18,7 @@ from mount.node.elected.restore import ASIDE_MODE, reserved_directory
 from mount.node.keeping import MARK_S
 from mount.node.node import Node
 from mount.protocol.answers import (
+    Answer,
     AsideAnswer,
     BringBackAnswer,
     CheckpointsAnswer,
@@ -28,7 +29,6 @@ from mount.protocol.commands import ANSWER_S, BRING_BACK_S
 from mount.protocol.errors import CommandError, NoElectedNode, Unsupported
 from mount.protocol.permissions import HIDDEN, caller, visible
 from mount.protocol.requests import (
-    AnswerT,
     AsideRequest,
     BringBackRequest,
     CheckpointsRequest,
@@ -117,7 +117,9 @@ async def do_preview(node: Node, request: PreviewRequest, job: Job) -> PreviewAn
     return job.pass_on(await _ask_keeper(node, request, ANSWER_S))
 
 
-async def _ask_keeper(node: Node, request: Request[AnswerT], timeout_s: float) -> AnswerT:
+async def _ask_keeper[AnswerT: Answer](
+    node: Node, request: Request[AnswerT], timeout_s: float
+) -> AnswerT:
     if node.keeper is None:
         raise Unsupported("this mount keeps no earlier saves; mount with --durable or --cluster")
     answer = await node.keeping.ask(request, timeout_s)

@@ -6,7 +6,6 @@ Invariant: an error with one file is reported, and the command continues with th
 import errno
 import stat
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -33,7 +32,6 @@ PEEK_BYTES = 1 << 20
 
 DELETED_ERRNOS = (errno.ENOENT, errno.ESTALE)  # removed in the meantime
 
-Item = TypeVar("Item")
 # processes the file with an inode number, and reports progress to a function: bytes done, bytes in total
 FileWork = Callable[[int, Callable[[int, int], None]], Awaitable[Finding | None]]
 
@@ -138,7 +136,7 @@ async def process_files(
     return ProcessedFiles(counts=counts)
 
 
-async def in_parallel(items: Iterable[Item], work: Callable[[Item], Awaitable[None]]) -> None:
+async def in_parallel[Item](items: Iterable[Item], work: Callable[[Item], Awaitable[None]]) -> None:
     """Calls *work* for each item, `PARALLEL_FILES` at once."""
     rest = iter(items)
 

@@ -6,7 +6,6 @@ not in that source is reported as missing. If PATH is a single file, the files t
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from fs.integrity.copy_reader import MISSING, OK, UNKNOWN
 from fs.integrity.restore_drill import (
@@ -31,8 +30,6 @@ PEER_TIMEOUT_S = 10.0  # a node that died does not come back during the drill
 MAX_UNANSWERED = 2 * PARALLEL_FILES  # unreadable files in a row, after which the rest are skipped
 CONCURRENCY = 8
 SKIPPED_TEXT = "skipped, because the files before it could not be read either"
-
-File = TypeVar("File", StoredObject, ExpectedFile)
 
 
 class RestoreDrillJob:
@@ -100,7 +97,7 @@ class RestoreDrillJob:
         self._counts.files = len(wanted)
         return await self._read_all(key, wanted, read)
 
-    async def _read_all(
+    async def _read_all[File: (StoredObject, ExpectedFile)](
         self, key: str, files: list[File], read: Callable[[File], Awaitable[DrillResult]]
     ) -> ProcessedFiles:
         self._counts.bytes = sum(each.size for each in files)

@@ -4,11 +4,13 @@ from mount.node.commands.job import Job
 from mount.node.commands.paths import key_of, walk
 from mount.node.node import Node
 from mount.node.reports.unsaved import open_only_here
-from mount.protocol.answers import UnsavedAnswer
-from mount.protocol.requests import AnswerT, Request, UnsavedRequest
+from mount.protocol.answers import Answer, UnsavedAnswer
+from mount.protocol.requests import Request, UnsavedRequest
 
 
-async def ask_publisher(node: Node, request: Request[AnswerT], job: Job) -> AnswerT:
+async def ask_publisher[AnswerT: Answer](
+    node: Node, request: Request[AnswerT], job: Job
+) -> AnswerT:
     node.require_uploads()
     return job.pass_on(await node.coordinator.require(request, job=job))
 

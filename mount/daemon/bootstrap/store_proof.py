@@ -19,7 +19,7 @@ import hmac
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from fs.storage.base import ObjectMissing, ObjectStore, StoreError, StoreRefused, lacks_space
 from fs.storage.boards import ERRORS, Board, BucketBoard, PrivateBoard, board_in_store
@@ -31,7 +31,6 @@ from mount.daemon.bootstrap.protocol import REQUEST_S
 from mount.system.shared_state import BOARD_FILE
 
 RETRY_S = 1.0
-T = TypeVar("T")
 
 
 def admission_board(store: ObjectStore) -> Board:
@@ -99,7 +98,7 @@ class JobBoard:
     def _note(self, name: str) -> str:
         return name.replace(".", f".{self._session}.", 1)
 
-    def _ask(self, call: Callable[[Board], T]) -> T:
+    def _ask[T](self, call: Callable[[Board], T]) -> T:
         """Repeats a call for longer than an attempt. So the node that joins sees an outage as silence, and waits."""
         deadline_s = time.monotonic() + REQUEST_S
         while True:

@@ -5,10 +5,10 @@ import trio
 from fs.storage.base import StoreError
 from fs.threads import run_in_thread
 from mount.protocol import wire
-from mount.protocol.answers import Notice
+from mount.protocol.answers import Answer, Notice
 from mount.protocol.commands import COMMANDS
 from mount.protocol.permissions import Caller
-from mount.protocol.requests import AnswerT, Request
+from mount.protocol.requests import Request
 from replicator.cluster.transport.peer_client import PeerClient
 
 MAX_FORWARDED = 8  # commands at the same time
@@ -22,7 +22,9 @@ class Forwarder:
         self._peers = peers
         self._limiter = trio.CapacityLimiter(MAX_FORWARDED)
 
-    async def ask(self, node: str, request: Request[AnswerT], user: Caller) -> AnswerT | None:
+    async def ask[AnswerT: Answer](
+        self, node: str, request: Request[AnswerT], user: Caller
+    ) -> AnswerT | None:
         """Runs a command on a node. None: the node is unreachable, or not elected. Raises CommandError."""
         try:
             line = await run_in_thread(

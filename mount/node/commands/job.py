@@ -2,21 +2,17 @@
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
 from fs.errors import CkptfsError, FsError
 from mount.protocol.answers import Answer, FileResult, Notice, ResultBatch
 from mount.protocol.errors import CommandError
-from mount.protocol.requests import AnswerT
 
 log = logging.getLogger("ckptfs.control")
 
 BATCH = 100  # results in one notice
 DISCONNECTED = (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
-
-_Result = TypeVar("_Result")
 
 
 class Job:
@@ -35,7 +31,7 @@ class Job:
         """Returns the command's progress."""
         return self._progress()
 
-    def pass_on(self, answer: AnswerT) -> AnswerT:
+    def pass_on[AnswerT: Answer](self, answer: AnswerT) -> AnswerT:
         """Marks an answer whose names are hidden already. This node may not know the directories that it names."""
         self._filtered = answer
         return answer
@@ -56,7 +52,7 @@ def text_of(error: FsError | CkptfsError) -> str:
     return str(getattr(error, "strerror", None) or error)
 
 
-async def outcome_of(command: Awaitable[_Result]) -> _Result | CommandError:
+async def outcome_of[Result](command: Awaitable[Result]) -> Result | CommandError:
     """Runs a command, and returns its result or its error."""
     try:
         return await command

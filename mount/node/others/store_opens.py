@@ -22,7 +22,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import trio
 
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ckptfs.discovery")
 
-T = TypeVar("T")
 MAX_OPEN = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4
 FOLLOW_S, POLL_S = 10.0, 0.1  # a key cannot be followed during its upload, or an election
 REPEAT_S = 2.0  # the kernel has repeated an open by then
@@ -133,7 +132,7 @@ class StoreOpens:
         is_current = opened and attr and not attr.cached and attr.version == opened.version
         return opened if is_current else None
 
-    async def _call(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Calls the store in a thread. Raises StoreError, OSError."""
         with trio.move_on_after(self._core.patience.read_timeout_s):
             return await run_in_thread(

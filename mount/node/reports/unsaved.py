@@ -1,7 +1,6 @@
 """Reports the changes that the object store lacks, as far as this node knows them."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -27,8 +26,6 @@ from replicator.writeback.durability import SKIPPED, Unsaved
 EXAMINED_CHANGES = 256  # further ones are only counted, unless a rule skips some
 POLL_S = 1.0
 CONFIRM_S = 10.0  # the store gets this long to answer, even if the client's timeout is shorter
-
-_Remaining = TypeVar("_Remaining", bound=RemainingFiles)
 
 
 class Unconfirmed(StoreError):
@@ -84,7 +81,9 @@ def open_only_here(node: Node, key: str) -> list[UnsavedReport]:
     return hide_names(UnsavedAnswer(reports), node.core.index).unsaved
 
 
-async def summarize_unsaved(node: Node, key: str, kind_of_answer: type[_Remaining]) -> _Remaining:
+async def summarize_unsaved[Remaining: RemainingFiles](
+    node: Node, key: str, kind_of_answer: type[Remaining]
+) -> Remaining:
     """Counts the unsaved and the skipped files at or below a key, and lists the first of each."""
     durability = node.require_uploads().durability
     differences = durability.differences

@@ -13,7 +13,6 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from fs.storage.base import (
     ObjectMissing,
@@ -31,7 +30,6 @@ FIRST_NOTICE_S, NOTICE_S = 5.0, 60.0
 RETRY_S, FAILED_S = 2.0, 130.0
 SIGNAL_LOOKS, SIGNAL_LOOK_S = 10, 0.5  # for the main thread to take a signal
 MAX_DAMAGED = 10  # transfers; then the object itself is damaged
-T = TypeVar("T")
 
 
 class WaitNotice:
@@ -73,7 +71,7 @@ def is_outage(error: BaseException | None, lasted_s: float = 0.0) -> bool:
     return isinstance(error, StoreError) and not is_answer
 
 
-def patiently(call: Callable[[], T], timeout_s: float = math.inf) -> T:
+def patiently[T](call: Callable[[], T], timeout_s: float = math.inf) -> T:
     """Repeats a call while the store does not answer. Raises its other errors, and JobError after a signal."""
     deadline_s, notice, damaged = time.monotonic() + timeout_s, WaitNotice(FIRST_NOTICE_S), 0
     failing = Stopwatch()

@@ -14,7 +14,6 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -44,7 +43,6 @@ from replicator.writeback.cluster.bucket_import import has_store_names
 
 POLL_S, MEMBERS_POLL_S = 0.01, 0.05
 LOOK_S = 0.5
-T = TypeVar("T")
 _LOOPBACK = "127.0.0.1"
 _PREFIX = schema.prefix_of(DEFAULT_NAME)
 _QUICK_ELECTION = "--heartbeat-interval=10", "--election-timeout=50"  # it has no peer to wait for
@@ -184,7 +182,7 @@ class Revival:
             await trio.sleep(MEMBERS_POLL_S)
 
 
-async def _looking(look: Callable[[], None], work: Callable[[], Awaitable[T]]) -> T:
+async def _looking[T](look: Callable[[], None], work: Callable[[], Awaitable[T]]) -> T:
     """Returns the result of *work*, and calls *look* meanwhile. Raises the first error of either."""
 
     async def keep_looking() -> None:

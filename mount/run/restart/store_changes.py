@@ -12,7 +12,7 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.records import SeriesRecord
@@ -36,7 +36,6 @@ from fs.types import PROVISIONAL
 from fs.writers.writes import role_in_job
 from replicator.writeback.transfer.proof import head_or_none, unless_touched
 
-T = TypeVar("T")
 THREADS = 16
 LOOKED_UP_KEYS = 16  # for more, a listing of their directory is cheaper
 COMPARED_BYTES = 1 << 20
@@ -170,7 +169,7 @@ def conflict_name(key: str) -> bytes:
     return b".%s.conflict-%x" % (last_name(key)[:NAME_BYTES], time.time_ns())
 
 
-def with_retries(compare: Callable[[], T]) -> T:
+def with_retries[T](compare: Callable[[], T]) -> T:
     """Repeats a comparison if an object disappears during it."""
     for _ in range(RETRIES):
         try:

@@ -15,9 +15,10 @@ from fs.errors import CkptfsError
 from mount.config import active
 from mount.console.output import duration_text, say_error, say_warnings
 from mount.console.progress import ProgressBar
+from mount.protocol.answers import Answer
 from mount.protocol.calls import ask_within, ask_worker
 from mount.protocol.client import CLIENT_S
-from mount.protocol.requests import AnswerT, Request, StatusRequest
+from mount.protocol.requests import Request, StatusRequest
 from mount.run.node.processes import is_interrupted
 from mount.run.scheduler.allocation import time_limit_s
 from mount.run.uploading.upload_forecast import UploadForecast
@@ -126,7 +127,7 @@ class UploadWait:
         with contextlib.suppress(CkptfsError):  # another program has deleted the mount's files
             self._stuck_limit_s = active.read(run).settings.umount_drain_s
 
-    def ask(self, request: Request[AnswerT]) -> AnswerT:
+    def ask[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT:
         """Asks the worker, which may wait for etcd without a limit. Raises CkptfsError, also at the end of the wait."""
         # after the limit, there is still time to list the files that are left
         end_s = max(self._end_s, time.monotonic()) + CLIENT_S

@@ -10,7 +10,7 @@ import errno
 import functools
 import stat
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
@@ -39,10 +39,9 @@ from replicator.cluster.names.unlisted import ImportNames, UnlistedDirectories
 from replicator.cluster.names.versions import next_version
 
 POLL_S = 0.05
-Change = TypeVar("Change", bound=Callable[..., Awaitable[Any]])
 
 
-def _unless_executed(change: Change) -> Change:
+def _unless_executed[Change: Callable[..., Awaitable[Any]]](change: Change) -> Change:
     """Decorates a change whose last argument is the request.
 
     A resent request runs without etcd if that answers late. If it fails, its first execution may be the cause.

@@ -7,19 +7,16 @@ Invariants:
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar, TypeVarTuple
 
 import trio
 
 from replicator.cluster.etcd import NoAnswer
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 # Gets the seconds for which a call has waited, and returns whether it waits on. None: the node goes offline.
 MayWait = Callable[[float], bool] | None
 
 
-async def until_answered(
+async def until_answered[*Arguments, T](
     may_wait: MayWait, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments
 ) -> T:
     """Repeats a request to etcd for as long as *may_wait* allows. Raises EtcdError."""

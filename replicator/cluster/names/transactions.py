@@ -16,7 +16,7 @@ import random
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -42,7 +42,6 @@ from replicator.cluster.names.recalls import Recalls
 from replicator.cluster.names.records import Found, Known, Unknown, View, encode, is_head, right_key
 from replicator.cluster.schema import NodeId, OpRecord, decode, epoch_key, ops_head
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.cluster")
 
 CLAIM_S = 3.0
@@ -249,7 +248,7 @@ class Transactions:
 
     # changing
 
-    async def change(
+    async def change[T](
         self,
         learner: Learner,
         decide: Callable[[View], T],
@@ -272,7 +271,7 @@ class Transactions:
                     await self.recalls.recall_below(directory, began_s)
                 learner.learn(await self.read(change.view.needed()))
 
-    async def _change(
+    async def _change[T](
         self, learner: Learner, decide: Callable[[View], T], op: Op, attempts: int
     ) -> T:
         async with self._free_slots:

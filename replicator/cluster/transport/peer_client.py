@@ -24,7 +24,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -72,7 +72,6 @@ MAX_PAUSE_S = 16.0  # after repeated timeouts
 FAILURE_SHOWN_S = 120.0  # copies are retried at least every 30 s
 MAX_FAILURES_SHOWN = 5
 
-Answer = TypeVar("Answer", bound=messages.Message)
 _Answered = tuple[AnyMessage, memoryview]  # a message, and the bytes that it announces
 _ERRORS: dict[RefusalKind, type[StoreError]] = {
     RefusalKind.MISSING: ObjectMissing,
@@ -469,7 +468,7 @@ class PeerClient:
 
     # connections
 
-    def _ask(
+    def _ask[Answer: messages.Message](
         self,
         node: str,
         request: AnyMessage,

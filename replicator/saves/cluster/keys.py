@@ -23,14 +23,12 @@ Without the last part, the functions below return the common beginning of all su
 """
 
 import logging
-from typing import TypeVar
 
 import msgspec
 
 from fs.checkpoints.records import UnreadableRecord, VersionId, unpack
 from replicator.cluster.etcd import Kv
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 KEEPER, HOLD, HELD, WRITING, ENDED = b"keeper/", b"hold/", b"held/", b"writing/", b"ended/"
@@ -74,7 +72,7 @@ def parse_arena_key(key: bytes) -> tuple[int, str]:
     return int(arena, 16), series
 
 
-def value_of(kind: type[T], kv: Kv) -> T | None:
+def value_of[T](kind: type[T], kv: Kv) -> T | None:
     """Returns the record of a key; None if it was deleted or is invalid."""
     try:
         return None if kv.value is None else unpack(kind, kv.value)

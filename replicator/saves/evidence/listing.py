@@ -8,7 +8,6 @@ import stat
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -28,7 +27,6 @@ from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.outputs import is_output
 from replicator.saves.site import Names, Site, StoreSide
 
-T = TypeVar("T")
 NEWEST = 3  # checkpoints that are read, by time and by number
 READS_AT_ONCE = 8
 COMPARED_FILES = 64
@@ -245,7 +243,7 @@ class SeriesReader:
     def _is_only_stored(self, file: SavedFile) -> bool:
         return self._store is not None and self._store.has(file) and not self._site.has_copy(file)
 
-    async def read(
+    async def read[T](
         self, file: SavedFile, use: Callable[[Callable[[int, int], bytes]], T]
     ) -> T | None:
         """Calls *use* in a thread with a function that reads a version. None: no copy can be read."""

@@ -19,7 +19,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -67,8 +67,6 @@ ENTRIES_AT_ONCE = 16  # etcd accepts 128 operations in a transaction
 LOG_EVERY_S = 2.0
 PROGRESS_S = 2.0
 RETRY_FOR_S = 60.0
-
-T = TypeVar("T")
 
 
 class _Object(NamedTuple):
@@ -227,7 +225,7 @@ class Importer:
         await for_each(objects, describe, CALLS_AT_ONCE)
         await self._create(found)
 
-    async def _ask(self, request: Callable[[], T]) -> T:
+    async def _ask[T](self, request: Callable[[], T]) -> T:
         """Returns the result of a request. Raises StoreError if it is refused, or fails for too long."""
         backoff, deadline = Backoff(), RetryDeadline(self._patience_s)
         while True:

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import msgspec
 import trio
@@ -58,7 +58,6 @@ from replicator.writeback.cluster.order_messages import (
 from replicator.writeback.multipart_table import MultipartTable
 from replicator.writeback.transfer.multipart import whole_parts
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.upload")
 
 EXPIRY_S, ELECTED_POLL_S = 30.0, 1.0
@@ -306,7 +305,7 @@ class FileUploader:
         )
         return tuple(etags)
 
-    async def _retry(self, step: Callable[[], Awaitable[T]], report: OrderReport) -> T:
+    async def _retry[T](self, step: Callable[[], Awaitable[T]], report: OrderReport) -> T:
         """Repeats a step while it fails temporarily, and shows the reason in *report* meanwhile."""
         backoff, sent_bytes = Backoff(), report.sent_bytes
         while True:

@@ -13,7 +13,6 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 import trio
@@ -60,7 +59,6 @@ from replicator.writeback.planning.differences import Difference
 from replicator.writeback.planning.scheduler import Schedule
 from replicator.writeback.planning.targets import StoreTargets
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.keeper")
 
 PERMISSION_POLL_S = 0.1
@@ -183,7 +181,7 @@ class SafeStore(StoreTargets):
 
     # requests
 
-    async def _call(self, key: str, action: str, request: Callable[[], T]) -> T | None:
+    async def _call[T](self, key: str, action: str, request: Callable[[], T]) -> T | None:
         """Retries a request until the store answers. None: it has refused."""
 
         def once() -> T | None:

@@ -15,7 +15,6 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -41,7 +40,6 @@ from replicator.writeback.others.store_watch import INTERVAL_S, WATCHED
 from replicator.writeback.others.unfinished_copies import UnfinishedCopies
 from replicator.writeback.publisher import Publisher
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.discovery")
 
 FRESH_S = 50.0  # a directory that was listed this recently counts as known
@@ -351,7 +349,7 @@ class BucketWatch:
             del self._failed[next(iter(self._failed))]
 
 
-def _remember(table: dict[str, T], prefix: str, value: T) -> None:
+def _remember[T](table: dict[str, T], prefix: str, value: T) -> None:
     table.pop(prefix, None)
     table[prefix] = value
     if len(table) > WATCHED:

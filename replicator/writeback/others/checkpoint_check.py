@@ -177,7 +177,7 @@ class CheckpointCheck:
             {stored async for file in in_slices(files) for stored in self._targets.objects_of(file)}
         )
 
-    async def _newest_objects(self, path: str) -> AsyncGenerator[list[StoredObject], None]:
+    async def _newest_objects(self, path: str) -> AsyncGenerator[list[StoredObject]]:
         """Yields the objects of the files at or below a key, in batches of whole entries, the newest entry first."""
         prefix = f"{path}/".lstrip("/")
         batch = list(filter(None, [self._objects.get(path)]))

@@ -16,14 +16,13 @@ import heapq
 import os
 import stat
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fs.metadata.paths import paths_above
 from fs.metadata.sidecars import database_of
 from fs.policy.series import UploadAction, UploadDecision
 from replicator.writeback.planning.differences import Difference
 
-T = TypeVar("T")
 SORTED_AT_ONCE = 1000
 _OPEN_TO_ALL = 0o055
 _Order = tuple[int, bool, int, int, str]
@@ -97,7 +96,7 @@ def make_plan(
     return Plan([found for found in obsolete if found.key in first], uploads, last, stays)
 
 
-def sort_in_pages(items: list[T], key: Callable[[T], Any]) -> list[T]:
+def sort_in_pages[T](items: list[T], key: Callable[[T], Any]) -> list[T]:
     """Sorts in pages: during one call for 50,000 items, which takes 90 ms, no other thread could run."""
     starts = range(0, len(items), SORTED_AT_ONCE)
     pages = [sorted(items[start : start + SORTED_AT_ONCE], key=key) for start in starts]

@@ -16,7 +16,7 @@ import functools
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple, TypeVar, TypeVarTuple
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -51,8 +51,6 @@ log = logging.getLogger("ckptfs.upload")
 
 RETRY_S = 0.5
 ENOUGH_PARTS = 64  # of one file, to keep the connections of a node busy
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 class VersionLost(Exception):
@@ -132,14 +130,14 @@ def whole_parts(listed: list[UploadedPart], size: int, part_bytes: int) -> dict[
     }
 
 
-def unless_refused(request: Callable[[], T]) -> T | StoreRefused:
+def unless_refused[T](request: Callable[[], T]) -> T | StoreRefused:
     try:
         return request()
     except StoreRefused as error:
         return error
 
 
-async def begin_upload(
+async def begin_upload[*Ts](
     transfer: TransferContext,
     key: str,
     attr: Attr,
@@ -468,7 +466,7 @@ class AbandonedUploads:
                     trio.current_time() + backoff.next_s(refused=True),
                 )
 
-    async def _ask(self, key: str, action: str, request: Callable[[], T]) -> T:
+    async def _ask[T](self, key: str, action: str, request: Callable[[], T]) -> T:
         """Raises StoreRefused without setting the key aside, because its next upload may succeed."""
         result = await self._transfer.caller.call(key, action, lambda: unless_refused(request))
         if isinstance(result, StoreRefused):

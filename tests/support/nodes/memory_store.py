@@ -17,7 +17,7 @@ import itertools
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fs.storage.base import (
     ABSENT,
@@ -44,8 +44,6 @@ from tests.support.nodes.store_faults import Call, FaultPlan
 MAX_META_BYTES = 2048
 LAST_CHARACTER = "\U0010ffff"  # prefix + this character is greater than every key below the prefix
 
-Method = TypeVar("Method", bound=Callable[..., Any])
-
 
 class Change(NamedTuple):
     """One change visible to readers: "put", "complete", "copy" or "delete" (with an empty *etag*)."""
@@ -70,7 +68,7 @@ class _Upload(NamedTuple):
     overtaken_by: list[str]  # the operations that have changed its key since its start
 
 
-def _with_faults(method: Method) -> Method:
+def _with_faults[Method: Callable[..., Any]](method: Method) -> Method:
     """Lets the fault plan see each call of a method, and executes one call at a time."""
 
     @functools.wraps(method)

@@ -11,7 +11,7 @@ import random
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
@@ -33,7 +33,6 @@ from replicator.cluster.transport.loopback import LoopbackSecret
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient
 
-T = TypeVar("T")
 OP = Op(0, 0)
 
 
@@ -276,7 +275,7 @@ class Node:
             return errno.errorcode[error.errno]
         return "killed" if found is None else None
 
-    async def request(self, execute: Callable[[Vfs], Awaitable[T]]) -> tuple[T] | None:
+    async def request[T](self, execute: Callable[[Vfs], Awaitable[T]]) -> tuple[T] | None:
         """Lets the worker execute a request; returns None if it was killed meanwhile. Raises FsError."""
         while not self._up.is_set():  # a new worker starts after each kill
             await self._up.wait()

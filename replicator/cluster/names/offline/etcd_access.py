@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -32,7 +32,6 @@ from replicator.cluster.names.records import (
 )
 from replicator.cluster.names.transactions import NO_OP, Transactions
 
-T = TypeVar("T")
 log = logging.getLogger("ckptfs.cluster")
 
 RETRY_S = 0.2
@@ -192,7 +191,7 @@ class EtcdAccess:
         while trio.current_time() < self._healed_s:  # noqa: ASYNC110
             await trio.sleep(RETRY_S)
 
-    async def change(
+    async def change[T](
         self, decide: Callable[[View], T], op: Op = NO_OP, *, is_mkdir: bool = False
     ) -> T:
         """Executes a change in etcd or, while it is unreachable, on this node."""

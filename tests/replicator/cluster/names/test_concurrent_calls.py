@@ -13,7 +13,7 @@ import random
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -29,7 +29,6 @@ from tests.support.nodes.offline_nodes import ModelCache, Node
 from tests.support.tiers import by_tier
 from tests.support.workloads.random_calls import FILES_ONLY, WITH_DIRECTORIES, Choice, RandomCalls
 
-T = TypeVar("T")
 CALLS = 60
 EXCLUSIVE = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 ROOT = Attr(ROOT_INO, stat.S_IFDIR | 0o755, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0)
@@ -81,7 +80,7 @@ class Process:
                 await self.unlink(source)
             await trio.sleep(self._random.chance.choice((0.0, 0.001, 0.01)))
 
-    async def _call(self, call: Callable[..., Awaitable[T]], *args: Any) -> T:
+    async def _call[T](self, call: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Makes a call, and repeats it once after ESTALE, like the kernel."""
         try:
             return await call(*args)
@@ -101,7 +100,7 @@ class Process:
             resent = True
         return found[0]
 
-    async def _ask(self, execute: Callable[[Vfs], Awaitable[T]]) -> T:
+    async def _ask[T](self, execute: Callable[[Vfs], Awaitable[T]]) -> T:
         """Sends a request that changes nothing."""
         found = None
         while found is None:
