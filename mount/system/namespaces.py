@@ -19,7 +19,6 @@ from fs.errors import CkptfsError
 from fs.syscalls import libc
 from mount.system import mounts
 
-_CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT = 428, 429  # on all architectures, from Linux 5.2 on
 _AT_FDCWD, _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH = -100, 1, 4
@@ -118,7 +117,7 @@ def enter(identity: UserIds) -> None:
     """Enters a new user and mount namespace, in which this user has *identity*. Raises NamespaceRefused."""
     before = own_identity()
     try:
-        _check(libc.unshare(_CLONE_NEWUSER))
+        os.unshare(os.CLONE_NEWUSER)
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{identity.uid} {before.uid} 1")
         Path("/proc/self/gid_map").write_text(f"{identity.gid} {before.gid} 1")
@@ -129,7 +128,7 @@ def enter(identity: UserIds) -> None:
 
 def copy_mounts() -> None:
     """Enters a new mount namespace. Needs `may_mount`. Raises OSError."""
-    _check(libc.unshare(_CLONE_NEWNS))
+    os.unshare(os.CLONE_NEWNS)
     mounts.mount("none", "/", "none", _MS_REC | _MS_SLAVE, "")
 
 
@@ -148,7 +147,11 @@ def user_namespace() -> str:
 
 def try_joining(user_fd: int) -> bool:
     """Enters a user namespace, and returns True. That works only for one below this process's own."""
-    return not libc.setns(user_fd, _CLONE_NEWUSER)
+    try:
+        os.setns(user_fd, os.CLONE_NEWUSER)
+    except OSError:
+        return False
+    return True
 
 
 def _syscall(*arguments: int | bytes) -> int:

@@ -1,7 +1,6 @@
 """Keys expire and their sources fail: the real chain of botocore against imitations on loopback."""
 
 import contextlib
-import ctypes
 import hashlib
 import json
 import math
@@ -37,7 +36,6 @@ from fs.storage.s3.store import S3Store
 from tests.fs.storage.movers.lib import pool_of, start_mover
 from tests.s3.key_services import SECRET, KeyServices, write_keys
 
-CLONE_NEWNET = 0x40000000
 INSTANCE = pytest.param("instance", marks=pytest.mark.mount)  # its network namespace needs root
 SERVICES = ["container", "web identity", "role", "sso", INSTANCE]
 NAMES = {
@@ -55,15 +53,14 @@ OPTIONS = S3Options(addressing_style="path")
 @contextlib.contextmanager
 def only_loopback() -> Iterator[None]:
     """Moves this thread, and the threads that it starts, into a new network namespace."""
-    libc = ctypes.CDLL(None)
     with open("/proc/thread-self/ns/net") as before:
-        assert libc.unshare(CLONE_NEWNET) == 0
+        os.unshare(os.CLONE_NEWNET)
         try:
             subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
             assert socket.if_nameindex()[0][1] == "lo"
             yield
         finally:
-            assert libc.setns(before.fileno(), CLONE_NEWNET) == 0
+            os.setns(before, os.CLONE_NEWNET)
 
 
 @pytest.fixture

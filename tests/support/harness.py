@@ -40,7 +40,6 @@ LANES = ("passthrough", "plain")
 LANE_ARGS = {"passthrough": ("--require-passthrough",), "plain": ("--force-plain",)}
 BASE_PREFIX = "cfs-"
 MNT_DETACH = 2
-CLONE_NEWNS = 0x20000
 UMOUNT_S = 15.0  # then the daemons of a test that has ended are killed
 # below the base of a mount: those of its daemons, of the etcd that they start, and of the tests' own programs
 LOGS = (
@@ -77,7 +76,8 @@ def separate_mounts() -> None:
 
     The command of `ckptfs run --over` has copies of all mounts that it sees, and `ckptfs umount` waits for their end.
     """
-    _libc.unshare(CLONE_NEWNS)
+    with contextlib.suppress(OSError):
+        os.unshare(os.CLONE_NEWNS)
 
 
 def in_ci() -> bool:

@@ -41,12 +41,12 @@ def join_task(task: socket.socket) -> None:
     kinds = "user", "net", "uts", "mnt"
     users, *others = (os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY) for kind in kinds)
     for namespace in others:
-        assert libc.setns(namespace, 0) == 0
+        os.setns(namespace)
     os.setgroups([])
     os.setgid(gid)
     os.setuid(uid)
     if not os.path.samestat(os.fstat(users), os.stat("/proc/self/ns/user")):
-        assert libc.setns(users, 0) == 0
+        os.setns(users)
     assert libc.capset(struct.pack("Ii", CAPABILITY_VERSION, 0), bytes(24)) == 0
     assert libc.prctl(PR_SET_DUMPABLE, 1, 0, 0, 0) == 0
 

@@ -1,7 +1,6 @@
 """The servers of a race, and its nodes. All of them are on loopback, and share the CPUs of this machine."""
 
 import contextlib
-import ctypes
 import itertools
 import os
 import signal
@@ -19,7 +18,6 @@ from tests.support.services.rgw import Rgw
 from tests.support.waiting import DEADLINE_S, wait_until
 
 NODES = "abcde"
-CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
 AS_USER = "setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"
 
 
@@ -93,10 +91,9 @@ def admit_user():
     if subprocess.call([*AS_USER, "env", sys.executable, "-c", f"open({__file__!r})"]):
         raise click.ClickException(
             f"other users cannot run {sys.executable} in {harness.REPO_ROOT}; use a checkout that "
-            "all can read, and create its .venv-test with CKPTFS_TEST_PYTHON=/usr/bin/python3"
+            "all can read, and create its .venv-test with such a Python (CKPTFS_TEST_PYTHON)"
         )
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
-        raise OSError(ctypes.get_errno(), "cannot create a mount namespace")
+    os.unshare(os.CLONE_NEWNS)
     base = harness.session_base() / "user"
     script = """mount --make-rprivate /; mkdir "$1"; mount -t tmpfs -o mode=755 tmpfs "$1"
         mknod -m 666 "$1/fuse" c 10 229; mount --bind "$1/fuse" /dev/fuse"""
@@ -106,8 +103,7 @@ def admit_user():
 
 def enter_own_network():
     """Gives this thread and its children a loopback device that no other program uses."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+    os.unshare(os.CLONE_NEWNET)
     subprocess.run("ip link set lo up".split(), check=True)
 
 

@@ -1,6 +1,5 @@
 """Calls a function on a machine, in a fork of a server that has imported torch and the command line once."""
 
-import ctypes
 import multiprocessing
 import os
 import signal
@@ -63,8 +62,7 @@ def _enter(
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     for kind in ("net", "uts", "pid", "mnt") if pid else ():
         with open(f"/proc/{pid}/ns/{kind}") as namespace:
-            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-                raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
+            os.setns(namespace)
     if child := os.fork():
         signal.signal(signal.SIGTERM, lambda *_: os.kill(child, signal.SIGKILL))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

@@ -12,14 +12,13 @@ import trio
 
 from fs.fuse import exit_status
 from fs.fuse.exits import MAX_PROCESSES, ExitWatcher
-from fs.syscalls import libc, pidfd_open
+from fs.syscalls import pidfd_open
 from fs.types import FH_WRITABLE
 from mount.doctor.command import HOST_PID_NAMESPACE, check_job_crashes
 from tests.support import seccomp
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount  # for root
-CLONE_NEWNET = 0x40000000
 START = "import os, time; from _thread import start_new_thread as thread; os.read(0, 1); "
 ENDS = {
     "pass": 0,
@@ -103,7 +102,7 @@ def test_full_queue_gives_no_wrong_status(short_queue, monkeypatch, caplog):
 
 def test_old_kernel_in_a_container_is_reported(before_6_15):
     def in_network_namespace():
-        assert libc.unshare(CLONE_NEWNET) == 0  # only this thread
+        os.unshare(os.CLONE_NEWNET)  # only this thread
         status = status_of(exit_status.ExitStatuses(), "raise MemoryError")
         return status, ExitWatcher(MagicMock(), MagicMock()).warnings(), check_job_crashes()
 
@@ -142,7 +141,7 @@ def on_rhel_8():
     """A watcher without pidfds and without the connector, and its journal."""
 
     def create():
-        assert libc.unshare(CLONE_NEWNET) == 0
+        os.unshare(os.CLONE_NEWNET)
         seccomp.remove("pidfd_open")
         return ExitWatcher(entries := MagicMock(), MagicMock()), entries.journal
 

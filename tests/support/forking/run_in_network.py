@@ -3,7 +3,6 @@
 Usage: run_in_network.py NAMESPACE ARGUMENTS
 """
 
-import ctypes
 import os
 import runpy
 import sys
@@ -17,10 +16,7 @@ from tests.support.harness import RUN_CKPTFS
 # imported before the fork
 _ = mount, status, member, supervisor, worker, forked_daemons, s3_models
 
-CLONE_NEWNET = 0x40000000
-
 fd = os.open(sys.argv.pop(1), os.O_RDONLY)
-if ctypes.CDLL(None, use_errno=True).setns(fd, CLONE_NEWNET):
-    raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+os.setns(fd, os.CLONE_NEWNET)
 os.close(fd)
 runpy.run_path(RUN_CKPTFS, run_name="__main__")
