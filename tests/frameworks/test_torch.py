@@ -137,13 +137,13 @@ def test_file_objects_and_the_old_format(torch: Any, ckpt: Path, zipped: bool) -
     path = ckpt / "model.pt"
     want = state(torch)
     if not zipped:
-        del want["float8"]  # torch itself cannot load it from the old format with weights_only
+        del want["float8"]  # torch itself cannot load it from the old format
     with open(path, "wb") as file:
         torch.save(want, file, _use_new_zipfile_serialization=zipped)
     with open(path, "rb") as file:
-        assert_same(torch, torch.load(file, weights_only=True), want)
+        assert_same(torch, torch.load(file, weights_only=zipped), want)
     memory = io.BytesIO(path.read_bytes())
-    assert_same(torch, torch.load(memory, weights_only=True), want)
+    assert_same(torch, torch.load(memory, weights_only=zipped), want)
 
 
 def test_training_continues_exactly_after_loading(torch: Any, ckpt: Path) -> None:

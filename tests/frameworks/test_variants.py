@@ -4,6 +4,7 @@ import gzip
 import io
 import pickle
 import zipfile
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,8 @@ from tests.fs.checkpoints.test_judge import objection_to
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 NAMES = ("a.pt", "a.bin", "a.ckpt", "a.pkl", "a.safetensors", "a.h5", "a.state")
+# From torch.jit.save of torch 2.13. Later releases cannot write this format, but users still have such files.
+TORCHSCRIPT = Path(__file__).with_name("torchscript.pt")
 
 
 def written_by(save):
@@ -53,7 +56,7 @@ def test_contents_decide_whether_a_file_is_cut_off(torch):
         *(saved(module, pickle_protocol=number) for number in (1, 2, 5)),
         saved() + saved(1),
         saved() + b"a signature",
-        written_by(lambda file: torch.jit.save(torch.jit.trace(module, torch.ones(90)), file)),
+        TORCHSCRIPT.read_bytes(),
         written_by(save_package),
         written_by(compress),
         written_by(lambda file: numpy.savez(file, array)),

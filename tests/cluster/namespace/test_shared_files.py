@@ -15,6 +15,7 @@ import sys
 import pytest
 
 from fs.cache.arena import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
+from fs.syscalls import copy_file_range
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.namespace.test_flock import BOTH_WAYS, EX, NB, SH, UN, opened  # noqa: F401
 from tests.cluster.replication.test_databases import create, steps
@@ -453,7 +454,7 @@ def test_holes_copies_and_given_times_are_merged(paths):
     with open(paths[2], "r+b") as late:
         with open(paths[0], "r+b") as early:
             early.write(b"a")
-        os.copy_file_range(late.fileno(), late.fileno(), 1, 4, 1)
+        copy_file_range(late.fileno(), late.fileno(), 1, 4, 1)
         fallocate(late.fileno(), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, 2, 1)
         fallocate(late.fileno(), 0, 0, 6)
         os.utime(late.fileno(), (9, 9))

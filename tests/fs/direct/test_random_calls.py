@@ -9,6 +9,7 @@ import random
 
 import pytest
 
+from fs.syscalls import memfd_create
 from tests.fs.direct.lib import DATA, MIB, NEW, NEW_READABLE, Calls
 from tests.support.tiers import by_tier, mostly_long
 
@@ -75,7 +76,7 @@ class Side:
 
     def read_mapping(self, fd, size):
         # write(2) gives EFAULT for a missing page, where Python would get SIGBUS
-        with self.calls.mapped(fd, size) as memory, open(os.memfd_create("copy"), "r+b", 0) as copy:
+        with self.calls.mapped(fd, size) as memory, open(memfd_create("copy"), "r+b", 0) as copy:
             return os.pread(copy.fileno(), copy.write(memory), 0)
 
     def store(self, fd, data):

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import threading
 
+from fs.syscalls import copy_file_range
 from tests.fs.posix.lib import Opened, assert_same, fails_with, write_file
 from tests.support.waiting import DEADLINE_S
 
@@ -14,7 +15,7 @@ MIB = 1 << 20
 def copy_all(source, target, length, offset_src=None, offset_dst=None):
     done = 0
     while done < length:
-        count = os.copy_file_range(
+        count = copy_file_range(
             source,
             target,
             length - done,
@@ -41,8 +42,8 @@ def test_copy_file_range_at_offsets_and_within_one_file(ckpt, tmpfs_dir):
         path = write_file(root / "a", bytes(range(200)))
         with Opened(path) as fd, Opened(path) as other:
             copied = copy_all(fd, other, 50, 0, 100)
-            overlapping = fails_with(os.copy_file_range, fd, other, 50, 0, 10)
-            beyond = os.copy_file_range(fd, other, 50, 1000, 0)
+            overlapping = fails_with(copy_file_range, fd, other, 50, 0, 10)
+            beyond = copy_file_range(fd, other, 50, 1000, 0)
         return copied, overlapping, beyond, path.read_bytes()
 
     assert_same(scenario, ckpt, tmpfs_dir)
@@ -70,10 +71,10 @@ def test_copy_file_range_errors(ckpt, tmpfs_dir):
             Opened(root, os.O_RDONLY) as directory,
         ):
             return (
-                fails_with(os.copy_file_range, reader, reader, 10, 0, 50),
-                fails_with(os.copy_file_range, writer, writer, 10, 0, 50),
-                fails_with(os.copy_file_range, reader, appender, 10),
-                fails_with(os.copy_file_range, directory, writer, 10),
+                fails_with(copy_file_range, reader, reader, 10, 0, 50),
+                fails_with(copy_file_range, writer, writer, 10, 0, 50),
+                fails_with(copy_file_range, reader, appender, 10),
+                fails_with(copy_file_range, directory, writer, 10),
             )
 
     assert_same(scenario, ckpt, tmpfs_dir)

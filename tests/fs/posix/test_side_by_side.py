@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from fs.syscalls import copy_file_range
 from tests.fs.posix.lib import (
     FALLOC_FL_KEEP_SIZE,
     FALLOC_FL_PUNCH_HOLE,
@@ -149,7 +150,7 @@ class World:
         fallocate(self.fd(slot), mode, offset, length)
 
     def copy(self, source: int, target: int, length: int, at: int, to: int) -> int:
-        return os.copy_file_range(self.fd(source), self.fd(target), length, at, to)
+        return copy_file_range(self.fd(source), self.fd(target), length, at, to)
 
     def sendfile(self, source: int, target: int, length: int, at: int) -> int:
         return os.sendfile(self.fd(target), self.fd(source), at, length)
