@@ -7,6 +7,7 @@ execute it as the user who mounts, often root. Uses the standard library only.
 
 Invariant: this file, and each module that is started by it, keep their names and understand their old arguments. After
 an upgrade, processes of the previous release start them. All other modules may move (mount.system.kept_code).
+Those processes use their own Python, so this file has no new syntax, and refuses a Python that is too old.
 """
 
 import gc
@@ -26,10 +27,10 @@ def command(module: str, *arguments: str) -> list[str]:
 
 def run(module: str) -> None:
     """Exits with the result of *module*'s main(), or with one line that names a missing or broken library."""
-    if sys.version_info < (3, 11):
+    if sys.version_info < (3, 14):  # noqa: UP036
         sys.exit(
-            f"ckptfs: the command is not installed for {sys.executable}, because it needs Python 3.11 or later; "
-            "install its archive or package, and run that `ckptfs` from PATH"
+            f"ckptfs: this version is not installed for {sys.executable}, because it needs Python 3.14 or later; "
+            "install it with such a Python, then unmount and mount again with that `ckptfs`"
         )
     gc.set_threshold(GC_THRESHOLD)
     try:
