@@ -59,7 +59,7 @@ class Steps(trio.abc.Instrument):
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Called by trio."""
-        step = Step(*map(operator.sub, self._now(), self._began))
+        step = Step(*map(operator.sub, self._now(), self._began, strict=False))
         if self._step_phase == self.phase and (step.wall_s > 0.001 or not self.found[self.phase]):
             self.found[self.phase].append(step)
 

@@ -1,10 +1,11 @@
 /* Adds up the CPU time for which the threads of a CPython process hold the GIL. Load it with LD_PRELOAD.
 
    The nanoseconds are in the file $GIL_DIR/PID. Unlike sampling, this leaves out the time in which a holder waits for a
-   core. CPython 3.11 signals two condition variables in _PyRuntime: one when it takes the GIL, and one when it drops it. */
+   core. CPython signals two condition variables in _PyRuntime: one when it takes the GIL, and one when it drops it. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <link.h>
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -13,7 +14,7 @@
 #include <unistd.h>
 
 static int (*real_signal)(pthread_cond_t *);
-static char *runtime;
+static char *runtime, *runtime_end;
 static pthread_cond_t *taken; /* the variable that is signalled first */
 static long *held_ns, clock_ns;
 static __thread long since_ns;
@@ -50,9 +51,13 @@ int pthread_cond_signal(pthread_cond_t *condition) {
         if (!real_signal) /* architectures with one version of it */
             real_signal = dlsym(RTLD_NEXT, "pthread_cond_signal");
         runtime = dlsym(RTLD_DEFAULT, "_PyRuntime");
+        Dl_info object;
+        ElfW(Sym) *symbol;
+        if (runtime && dladdr1(runtime, &object, (void **)&symbol, RTLD_DL_SYMENT))
+            runtime_end = runtime + symbol->st_size;
         pthread_atfork(NULL, NULL, forget_counter);
     }
-    if (runtime && (char *)condition > runtime && (char *)condition < runtime + 2048) {
+    if ((char *)condition > runtime && (char *)condition < runtime_end) {
         if (!held_ns)
             open_counter();
         if (!taken)

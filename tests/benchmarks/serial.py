@@ -2,7 +2,7 @@
 
 *Serial* is the larger of two CPU times of a worker: that of its event loop, and that under its GIL. More cores shorten
 neither, so 0.1 s for a GiB limits a node to 10.7 GB/s. What a worker at rest takes in the same time is subtracted.
-The GIL is measured only with gcc and Python 3.11 (gil_time.c). Nodes, etcd and the store use TLS. Round 0 warms up.
+gil_time.c measures the GIL. Nodes, etcd and the store use TLS. Round 0 warms up.
 """
 
 import contextlib
@@ -123,8 +123,6 @@ def delete(paths, *mounts):
 def count_gil(directory):
     """Returns the variables with which a process writes its time under the GIL into *directory*."""
     directory.mkdir()
-    if sys.version_info[:2] != (3, 11) or not shutil.which("gcc"):
-        return ()
     source, library = Path(__file__).with_name("gil_time.c"), directory / "gil.so"
     subprocess.run(["gcc", "-O2", "-shared", "-fPIC", source, "-o", library], check=True)
     return f"LD_PRELOAD={library}", f"GIL_DIR={directory}"
