@@ -106,7 +106,7 @@ def has_final_marker(keys: Iterable[str], *, knows_ranks: bool = False) -> bool:
 def covers(sizes: Iterable[int], before: Iterable[int]) -> bool:
     """Returns whether a save has, for each file of the save *before*, one that is about as large."""
     new, old = sorted(sizes, reverse=True), sorted(before, reverse=True)
-    return len(new) >= len(old) and all(map(_is_as_large, new, old))
+    return len(new) >= len(old) and all(map(_is_as_large, new, old, strict=False))
 
 
 def shortfall(

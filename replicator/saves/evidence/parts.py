@@ -47,7 +47,7 @@ def learn_parts(book: SeriesBook, series: KeptSeries) -> None:
 
     def is_in_step(other: KeptSeries) -> bool:
         theirs = _last_saves(other) if other.record.name.endswith("/*") else []
-        if len(theirs) < 2 or not all(map(is_near, saves, theirs)):
+        if len(theirs) < 2 or not all(map(is_near, saves, theirs, strict=False)):
             return False
         return other in beside or _whole_of(book, other, theirs[-1]) == whole
 

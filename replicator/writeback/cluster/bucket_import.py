@@ -306,7 +306,9 @@ class Importer:
             while batch := list(itertools.islice(level, ENTRIES_AT_ONCE)):
                 self._report_progress()
                 missing = [each for each in batch if self._can_create(each)]
-                new = list(map(self._inode_of, missing, self._next_inos(len(missing))))
+                new = list(
+                    map(self._inode_of, missing, self._next_inos(len(missing)), strict=False)
+                )
                 self._on_objects(Kv(*row, 0) for each in new for row in each.object_records())
                 if new:
                     with trio.CancelScope(shield=True):  # the node counts on these records now

@@ -94,7 +94,7 @@ class Calls:
 
 def _vector(parts):
     addresses = (ctypes.cast(part, ctypes.c_void_p).value for part in parts)
-    return b"".join(map(struct.Struct("PN").pack, addresses, map(len, parts)))
+    return b"".join(map(struct.Struct("PN").pack, addresses, map(len, parts), strict=False))
 
 
 def build(directory, name):

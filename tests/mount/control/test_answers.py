@@ -84,7 +84,7 @@ def contains(found, recorded):
             key in found and contains(found[key], each) for key, each in recorded.items()
         )
     if isinstance(recorded, list):
-        return len(found) == len(recorded) and all(map(contains, found, recorded))
+        return len(found) == len(recorded) and all(map(contains, found, recorded, strict=False))
     return found == recorded
 
 

@@ -58,7 +58,7 @@ def test_a_burst_is_delivered_after_its_end():
 
 def test_an_endless_burst_is_delivered_each_second():
     delivered = deliveries(times_s := burst(2560))
-    assert max(map(float.__sub__, delivered, times_s)) == pytest.approx(MAX_DELAY_S)
+    assert max(map(float.__sub__, delivered, times_s, strict=False)) == pytest.approx(MAX_DELAY_S)
     assert len(set(delivered)) < PROMPT_DELIVERIES + 15
 
 

@@ -110,7 +110,7 @@ def test_eight_writers_save_more_than_ram_holds(start, nvme, lane):
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(save, paths, sizes))
         assert is_on_disk(mount, paths[0])
-        assert all(map(is_intact, paths, sizes))
+        assert all(map(is_intact, paths, sizes, strict=False))
     mount.umount()
     assert list(nvme.iterdir()) == []
 

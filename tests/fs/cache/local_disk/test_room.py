@@ -59,7 +59,7 @@ def test_unequal_ranks_pass_however_full_the_disk_is(device, make_mount, disk, d
         paths = [directory / f"rank_{rank}.data" for rank in range(8)]
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(save, paths, sizes))
-        assert all(map(is_intact, paths, sizes))
+        assert all(map(is_intact, paths, sizes, strict=False))
 
 
 @pytest.mark.long
@@ -72,7 +72,7 @@ def test_a_full_disk_leaves_all_ram_to_a_mount_without_copies(device, make_mount
         paths = [mount.path / f"step_{step}_rank_{rank}.pt" for rank in range(8)]
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(save, paths, sizes))
-        assert all(map(is_intact, paths, sizes))
+        assert all(map(is_intact, paths, sizes, strict=False))
         for path in paths:
             path.unlink()
 
