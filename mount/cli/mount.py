@@ -52,6 +52,7 @@ from mount.protocol.requests import DrainRequest, StatusRequest
 from mount.system import disk_dir, logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
+from mount.upgrade.installation import require_same_installation
 
 if TYPE_CHECKING:
     from mount.daemon.bootstrap.enrolment import Enrolment
@@ -403,6 +404,7 @@ def restart(mountpoint: str, timeout_s: float, as_json: bool) -> None:
 
     Example: ckptfs restart /ckpt
     """
+    require_same_installation(run_dir.find_live(mountpoint).require_own())
     before, after = lifecycle.restart(mountpoint, timeout_s=timeout_s)
     if as_json:
         print_json({"mountpoint": mountpoint, "worker_before": before, "worker_after": after})
