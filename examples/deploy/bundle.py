@@ -31,8 +31,6 @@ PART_OF_GLIBC = re.compile(r"(lib(c|dl|m|pthread|rt|util)|ld-linux.*)\.so\.\d")
 def copy_programs(tree: Path) -> None:
     unused = shutil.ignore_patterns(*UNUSED)
     shutil.copytree(ENVIRONMENT / STDLIB, tree / STDLIB, ignore=unused, dirs_exist_ok=True)
-    for directory in (ENVIRONMENT / PACKAGES).glob("pyfuse3*/"):
-        shutil.copytree(directory, tree / PACKAGES / directory.name, ignore=unused)
     for name in ("bin", "libexec"):
         (tree / name).mkdir()
     for name in ("python3", "etcd"):
@@ -105,9 +103,7 @@ def licences(tree: Path) -> str:
     libraries = {f"lib/{path.name}" for path in tree.glob("lib/*.so*")}
     for path in sorted(ENVIRONMENT.glob("conda-meta/*.json")):
         record = json.loads(path.read_text())
-        if record["name"] not in ("etcd", "pyfuse3", "python") and libraries.isdisjoint(
-            record["files"]
-        ):
+        if record["name"] not in ("etcd", "python") and libraries.isdisjoint(record["files"]):
             continue
         files = sorted(Path(record["link"]["source"]).glob("info/licenses/**/*"))
         files += [ENVIRONMENT / name for name in record["files"] if "share/licenses/" in name]

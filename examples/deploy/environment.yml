@@ -1,4 +1,4 @@
-# Installs ckptfs and etcd without root and without a compiler. In the repository, run one of:
+# Installs ckptfs and etcd without root and without a compiler of the machine. In the repository, run one of:
 #
 #     micromamba create -y -p ~/ckptfs-env -f examples/deploy/environment.yml
 #     conda env create -p ~/ckptfs-env -f examples/deploy/environment.yml
@@ -7,8 +7,10 @@
 name: ckptfs
 channels: [conda-forge, nodefaults]
 dependencies:
-  - python>=3.11,<3.15
-  - pyfuse3>=3.4,<4 # pip would compile it
+  - python>=3.14
+  - gcc # pip compiles pyfuse3 and the library of the direct lane
+  - libfuse3
+  - pkg-config
   - etcd>=3.4
   - pip
   - pip: [../..]

@@ -27,8 +27,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 umask 022
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 glibc=2.17 wheel_platform=manylinux2014_$(uname -m)
-python=3.13
-conda_packages=("python=$python" pyfuse3=3.4.1 libfuse3=3.18 etcd=3.4.16 pip)
+python=3.15 libfuse=libfuse3=3.18
 micromamba=${MAMBA_EXE:-micromamba}
 prefix=/usr/lib/ckptfs
 summary="filesystem for training checkpoints"
@@ -54,9 +53,21 @@ quietly() {
 conda_python() { "$work/conda/bin/python" -I "$@"; }
 
 download_programs() {
+    local create=("$micromamba" create -y --no-pyc --override-channels -c conda-forge) machine
+    machine=$(uname -m)
+    export CONDA_OVERRIDE_GLIBC=$glibc
     # OpenSSL reads its configuration below the prefix. Any user of a node could create a temporary directory again.
-    CONDA_OVERRIDE_GLIBC=$glibc quietly "$micromamba" create -y -p "$work/conda" --relocate-prefix $prefix \
-        --no-pyc --override-channels -c conda-forge "${conda_packages[@]}"
+    quietly "${create[@]}" -p "$work/conda" --relocate-prefix $prefix "python=$python" $libfuse etcd=3.4.16 pip
+    quietly "${create[@]}" -p "$work/headers" $libfuse pkg-config "sysroot_linux-${machine#x86_}=$glibc"
+}
+
+# PyPI has only its source. The sysroot replaces this machine's glibc. Python's own LDSHARED would add an absolute RPATH.
+build_pyfuse3() {
+    local sysroot=("$work"/headers/*/sysroot)
+    local compiler="${CC:-cc} --sysroot=${sysroot[0]}"
+    CC=$compiler LDSHARED="$compiler -shared -L${sysroot[0]}/usr/lib64" PATH=$work/headers/bin:$PATH \
+        PKG_CONFIG_PATH=$work/headers/lib/pkgconfig \
+        quietly conda_python -m pip wheel --no-deps --no-cache-dir -c requirements-test.lock -w "$work" pyfuse3
 }
 
 install_libraries() {
@@ -65,7 +76,7 @@ install_libraries() {
     cp -r pyproject.toml setup.py README.md LICENSE fs replicator mount "$work/source"
     quietly conda_python "$work/source/fs/fuse/library.py" # pip would go on after a warning, or without the library
     quietly conda_python -m pip wheel --no-deps -C "--build-option=--plat-name=$wheel_platform" -w "$dist/wheels" "$work/source"
-    quietly "${install[@]}" --no-deps "$dist"/wheels/*.whl
+    quietly "${install[@]}" --no-deps "$dist"/wheels/*.whl "$work"/pyfuse3-*.whl
     quietly ls "$tree/lib/python$python/site-packages/ckptfs/fs/fuse/libckptfs-direct.so"
     conda_python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
         <pyproject.toml | grep -v ^pyfuse3 >"$work/requirements"
@@ -93,16 +104,15 @@ arrange_package() {
     mv "$work/installed" "$root$prefix"
     mv "$root$prefix/share" "$share/ckptfs"
     mv "$root$prefix/LICENSES" "$share/doc/ckptfs/copyright"
-    ln -s ../libexec/{python3,etcd,mount.fuse.ckptfs} "$root$prefix/bin" # mounts of release 0.4.0 use these paths
     ln -s "$prefix/bin/ckptfs" "$root/usr/bin"
-    ln -s "$prefix/bin/mount.fuse.ckptfs" "$prefix/libexec/umount.fuse.ckptfs" "$root/usr/sbin"
+    ln -s "$prefix"/libexec/{mount,umount}.fuse.ckptfs "$root/usr/sbin"
     sed 's,=/usr/local/bin/ckptfs,=/usr/bin/ckptfs,' examples/deploy/systemd/ckptfs@.service \
         >"$root/usr/lib/systemd/system/ckptfs@.service"
     "$tree/bin/ckptfs" completion bash >"$share/bash-completion/completions/ckptfs"
     "$tree/bin/ckptfs" completion fish >"$share/fish/vendor_completions.d/ckptfs.fish"
     "$tree/bin/ckptfs" completion zsh >"$work/_ckptfs"
-    install -t "$scripts" examples/deploy/debian/{postinst,prerm,postrm}
-    sed -i "s,@VERSION@,$deb_version,; s,@PYTHON@,python$python," "$scripts"/*
+    install -t "$scripts" examples/deploy/debian/{preinst,postinst,prerm,postrm}
+    sed -i "s,@VERSION@,$deb_version,; s,@PYTHON@,$python," "$scripts"/*
 }
 
 build_deb() {
@@ -150,6 +160,8 @@ $description
 %install
 cp -al "$root/." "%{buildroot}"
 install -Dm 644 "$work/_ckptfs" "%{buildroot}/usr/share/zsh/site-functions/_ckptfs"
+%pre -p /bin/bash
+$(sed s/%/%%/g "$scripts/preinst")
 %post -p /bin/bash
 if [[ \$1 == 1 ]]; then set -- configure; else set -- configure 0; fi
 $(sed s/%/%%/g "$scripts/postinst")
@@ -189,6 +201,7 @@ install_build_tools
 say "1/6 downloading Python, libfuse and etcd from conda-forge"
 download_programs
 say "2/6 installing ckptfs, and its libraries from PyPI"
+build_pyfuse3
 install_libraries
 say "3/6 checking that each binary runs with glibc $glibc"
 quietly conda_python examples/deploy/bundle.py "$tree" $glibc

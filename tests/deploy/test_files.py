@@ -155,12 +155,17 @@ def test_pods_listen_in_the_family_of_their_node(
 def test_conda_environment_fits_the_project() -> None:
     """`tests/run.sh --platforms installation` installs it."""
     project = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
-    python, pyfuse3, *_, pip = yaml.safe_load((DEPLOY / "environment.yml").read_text())[
-        "dependencies"
-    ]
-    assert python.startswith("python>=3.11,")  # 3.10 has only `import ckptfs`
-    assert pyfuse3 in project["dependencies"]  # otherwise pip may compile another version
+    python, *_, pip = yaml.safe_load((DEPLOY / "environment.yml").read_text())["dependencies"]
+    assert python == f"python{project['requires-python']}"
     assert (DEPLOY / pip["pip"][0]).samefile(REPO_ROOT)
+
+
+def test_image_and_archive_carry_the_newest_python() -> None:
+    project = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
+    *_, newest = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
+    stages = re.findall(r"^FROM python:([\d.]+)-", (DEPLOY / "Dockerfile").read_text(), re.M)
+    assert stages == [newest, newest]
+    assert re.findall(r"^python=(\S+)", (DEPLOY / "release.sh").read_text(), re.M) == [newest]
 
 
 @pytest.mark.slow

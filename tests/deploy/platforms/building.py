@@ -32,8 +32,8 @@ def release(commit: str | None = None) -> Path:
     return downloads.cached(name, build, hashlib.sha256(sources).hexdigest())
 
 
-def unpack_archive(directory: Path) -> Path:
-    """Unpacks the archive of this checkout into *directory*, and returns its folder."""
+def unpack_archive(directory: Path, commit: str | None = None) -> Path:
+    """Unpacks the archive of a commit, or of this checkout, into *directory*, and returns its folder."""
     directory.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "-C", directory, "-xf", *release().glob("*.tar.gz")], check=True)
+    subprocess.run(["tar", "-C", directory, "-xf", *release(commit).glob("*.tar.gz")], check=True)
     return directory / "ckptfs"

@@ -1,4 +1,4 @@
-"""Installs ckptfs without root and a compiler, and on a node without a network. Then runs a job and a cluster.
+"""Installs ckptfs without root or a system compiler, and on a node without a network. Then runs a job and a cluster.
 
 Run it with `python -m`, as root. Only the installations use the network.
 """
@@ -75,7 +75,7 @@ class Machine:
 
 def with_conda(machine: Machine) -> None:
     """The user has installed one of the libraries with `pip install --user` before."""
-    for minor in range(11, 15):
+    for minor in (14, 15):
         info = machine.home / f".local/lib/python3.{minor}/site-packages/click-8.9.dist-info"
         info.mkdir(parents=True)
         (info / "METADATA").write_text("Metadata-Version: 2.1\nName: click\nVersion: 8.9\n")
@@ -108,7 +108,7 @@ def with_wheels(machine: Machine) -> None:
 def main() -> None:
     installer = shutil.which("micromamba") or shutil.which("conda")
     if installer is None:
-        sys.exit("cannot get pyfuse3 from conda-forge: install micromamba or conda")
+        sys.exit("cannot get Python from conda-forge: install micromamba or conda")
     with tempfile.TemporaryDirectory() as base:
         machine = Machine(Path(base), installer)
         print(f"\n-- {ENVIRONMENT}, as {USER.pw_name}", flush=True)

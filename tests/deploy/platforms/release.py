@@ -26,12 +26,11 @@ from tests.deploy.platforms.building import TIMEOUT_S
 from tests.deploy.platforms.slurm import run_isolated
 from tests.support.harness import REPO_ROOT
 from tests.support.waiting import wait_until
-from tests.upgrade.installing import NO_HISTORY, has_history
+from tests.upgrade.installing import PREVIOUS
 from tests.upgrade.test_restart import job
 
 ROOT_VARIABLE = "CKPTFS_TEST_ROOT"
 NEXT_VERSION = f"{VERSION}.1"
-RELEASE_0_4 = "7d7467ce"  # its package used the Python and the etcd of the distribution
 ENV = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
 # $1: the lower root
 OVERLAY = """mkdir upper work root
@@ -45,6 +44,7 @@ sed -i 's/{VERSION}/{NEXT_VERSION}/' DEBIAN/control DEBIAN/postinst usr/*/*/lib/
 dpkg-deb -Znone --build . /tmp/next.deb
 """
 CONFIGURE = "/var/lib/dpkg/info/ckptfs.postinst configure"
+MOUNT = SimpleNamespace(path=Path("/mnt/a"))
 NODE = "--size 64MiB --listen 127.0.0.1 --port 0 --token-file /tmp/token"
 ONE_JOB = """cd "$(mktemp -d)"; export HOME=$PWD; mkdir store job
 run="ckptfs run --size 64MiB --durable $PWD/store --mountpoint $PWD/job --"
@@ -100,12 +100,6 @@ def test_job_resumes_after_its_crash_and_that_of_its_node(root, tmp_path):
     run_quickstart(root, tmp_path)
 
 
-def install_release_0_4(root: Root) -> None:
-    if not has_history():
-        pytest.skip(NO_HISTORY)
-    root.run("apt-get install -y --allow-downgrades /previous/*.deb etcd-server")
-
-
 def test_package_is_upgraded_under_a_job(root):
     root.run(REPACK)
     created = root.run(
@@ -129,18 +123,49 @@ def test_package_is_upgraded_under_a_job(root):
     root.run("for node in b a; do ckptfs umount /mnt/$node --force --discard; done")
 
 
-def test_mount_of_0_4_replaces_workers_after_an_upgrade(root):
-    install_release_0_4(root)
-    root.run("mkdir /ckpt /store; ckptfs mount /ckpt --size 64MiB --durable /store")
-    root.run("apt-get install -y /dist/*.deb; head -c 20M /dev/urandom > /model")
-    for step in range(3):
-        root.run(f"cp /model /ckpt/{step}; ckptfs wait /ckpt/{step}; cmp /model /store/{step}")
-        os.kill(json.loads(root.run("ckptfs status /ckpt --json"))["worker_pid"], signal.SIGKILL)
-    root.run("dpkg -i /dist/*.deb; ckptfs restart /ckpt; ckptfs umount /ckpt --discard")
-    install_release_0_4(root)
-    assert root.run("dpkg --verify ckptfs") == ""
-    assert "weights" in root.run(ONE_JOB).splitlines()
-    root.run("dpkg -i /dist/*.deb; dpkg --purge ckptfs; test ! -e /usr/lib/ckptfs")
+def kill_worker(root: Root, ckptfs: str = "ckptfs") -> None:
+    """Kills the worker of /mnt/a, and waits for the next one."""
+
+    def worker_pid() -> int:
+        return json.loads(root.run(f"{ckptfs} status /mnt/a --json"))["worker_pid"]
+
+    os.kill(killed := worker_pid(), signal.SIGKILL)
+    root.run("touch /mnt/a/served")
+    assert worker_pid() != killed
+
+
+@pytest.mark.parametrize("package", ["deb", "rpm"])
+def test_package_with_another_python_waits_for_the_umount(root, package):
+    if package == "rpm":
+        install_rpm(root)
+    install, verify = {
+        "deb": ("dpkg --install", "dpkg --verify ckptfs"),
+        "rpm": ("rpm --upgrade --force --nodeps", "rpm --verify --nodeps ckptfs"),
+    }[package]
+    upgrade, listing = f"{install} /dist/*.{package}", "find /usr -path '*ckptfs*' | sort"
+    new_files = root.run(listing)
+    root.run(f"{install} /previous/*.{package}; test -L /usr/lib/ckptfs/lib/python3.14")
+    root.run("mkdir /mnt/a; ckptfs mount /mnt/a --size 64MiB; head -c 20M /dev/urandom > /model")
+    root.run("cp /model /mnt/a")
+    old_files = root.run(listing)
+    with job(MOUNT, MOUNT, "run"):
+        (line,) = re.findall("^ckptfs: .*", root.run(upgrade, fails=True), re.M)
+        assert "Python 3.13 with 3.15" in line and "ckptfs umount" in line
+        assert root.run(listing) == old_files and root.run(verify) == ""
+        for _ in range(2):
+            kill_worker(root)
+    root.run(f"ckptfs umount /mnt/a; {upgrade}")
+    assert root.run(listing) == new_files and root.run(verify) == ""
+    root.run("ckptfs mount /mnt/a --size 64MiB; cmp /model /mnt/a/model")
+    root.run("ckptfs umount /mnt/a --discard")
+
+
+def test_package_with_another_python_waits_for_ckptfs_run(root):
+    root.run("dpkg --install /previous/*.deb; mkdir /mnt/a /store")
+    script = "! dpkg --install /dist/*.deb && echo weights > /mnt/a/model"
+    run = f"ckptfs run --size 64MiB --durable /store --mountpoint /mnt/a -- sh -c '{script}'"
+    assert "Python 3.13 with 3.15" in root.run(run)
+    root.run("grep weights /store/model; dpkg --install /dist/*.deb")
 
 
 def install_rpm(root: Root) -> None:
@@ -152,8 +177,7 @@ def install_rpm(root: Root) -> None:
 def test_rpm_is_replaced_but_not_removed_under_a_job(root):
     install_rpm(root)
     root.run("mkdir /mnt/a; mount -t fuse.ckptfs ckptfs /mnt/a -o size=64MiB")
-    mount = SimpleNamespace(path=Path("/mnt/a"))
-    with job(mount, mount, "run"):
+    with job(MOUNT, MOUNT, "run"):
         assert "while a mount uses it" in root.run("rpm --erase ckptfs", fails=True)
         root.run(
             re.search("ckptfs restart .*", root.run("rpm --reinstall --nodeps /dist/*.rpm"))[0]
@@ -222,16 +246,18 @@ def test_needrestart_leaves_only_our_unit_alone(root):
     assert root.run(f"perl -e '{program}' ckptfs@a.service etcd.service") == "ckptfs@a.service 0"
 
 
-def test_job_with_python_3_10_imports_ckptfs(root):
+def test_job_with_an_older_python_keeps_its_wheel(root):
+    """That wheel calls the command of the package."""
     active = "export PATH=/training/bin:$PATH\n"
-    root.run(active + "python -m pip install --no-deps /usr/share/ckptfs/ckptfs-*.whl")
+    install = active + "python -m pip install --no-deps"
+    refusal = root.run(f"{install} /usr/share/ckptfs/ckptfs-*.whl", fails=True)
+    assert "requires a different Python" in refusal
+    root.run(f"{install} /previous/wheels/*.whl")
     assert root.run(active + "command -v ckptfs") == "/training/bin/ckptfs\n"
     program = "import ckptfs as c; c.persist('job', wait=True); "
     program += "print(c.checkpoints('job')[0].numbers, c.latest('job').tier)"
     output = root.run(f'{active}{ONE_JOB}$run python3.10 -c "{program}"')
     assert {"weights", "(1,) durable"} <= set(output.splitlines())
-    (line,) = root.run(active + "rm /usr/bin/ckptfs; ckptfs status", fails=True).splitlines()
-    assert "needs Python 3.11" in line
 
 
 def test_all_that_is_bundled_has_its_licence(root):
@@ -244,14 +270,15 @@ def test_all_that_is_bundled_has_its_licence(root):
 
 
 def install_package(dist: Path, path: Path) -> None:
-    """Creates the root. It also gets the release in /dist, 0.4.0 in /previous, and Python 3.10 in /training."""
+    """Creates the root. It also gets the release in /dist, the last one in /previous, and Python 3.10 in /training."""
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
     bare = downloads.bare_debian(suite)
     python = downloads.cached(
         "python3.10", lambda into: downloads.conda(into, "python=3.10", "pip")
     )
-    for source, target in ((bare, path), (dist, path / "dist"), (python, path / "training")):
-        subprocess.run(["cp", "-a", source, target], check=True)
+    contents = {"": bare, "dist": dist, "previous": building.release(PREVIOUS), "training": python}
+    for name, source in contents.items():
+        subprocess.run(["cp", "-a", source, path / name], check=True)
     for name in ("hosts", "resolv.conf"):
         shutil.copy(f"/etc/{name}", path / "etc")
     # policy-rc.d keeps apt from starting Debian's own etcd
@@ -261,11 +288,6 @@ def install_package(dist: Path, path: Path) -> None:
         echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/no-fsync
         cd /dist; sha256sum --check SHA256SUMS; apt-get update; apt-get install -y ./ckptfs_*.deb
         apt-get install -y --download-only --no-install-recommends rpm""")
-    if has_history():
-        shutil.copytree(building.release(RELEASE_0_4), path / "previous")
-        Root(path).run(
-            "apt-get install -y --download-only --allow-downgrades /previous/*.deb etcd-server"
-        )
 
 
 def main() -> int:
