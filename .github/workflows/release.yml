@@ -40,10 +40,13 @@ jobs:
           sudo systemctl enable --now ckptfs@ckpt
           echo weights > /ckpt/model.pt
           ckptfs report /ckpt
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - name: Install the wheel
         run: |
-          sudo apt-get install -y libfuse3-dev pkg-config python3-dev python3-venv
-          python3 -m venv "$RUNNER_TEMP/venv"
+          sudo apt-get install -y libfuse3-dev pkg-config
+          python3.15 -m venv "$RUNNER_TEMP/venv"
           "$RUNNER_TEMP/venv/bin/pip" install dist/wheels/*.whl
           "$RUNNER_TEMP/venv/bin/ckptfs" status /ckpt
       - name: Install the .rpm

@@ -22,8 +22,15 @@ jobs:
         with:
           fetch-depth: 0 # the tests of upgrades run earlier releases
           persist-credentials: false
-      # The path chooses both the short tier and the rest.
-      - run: sudo --preserve-env=CI ./tests/run.sh tests --shard=${{ matrix.shard }}/${{ strategy.job-total }}
+      # The tests install the wheel on the latest Python, and run the last release on /usr/bin/python3.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      # The path `tests` chooses both the short tier and the rest. sudo would reset PATH.
+      - run: sudo --preserve-env=CI env "PATH=$PATH" ./tests/run.sh tests --shard=${{ matrix.shard }}/${{ strategy.job-total }}
       - if: failure() || cancelled()
         uses: actions/upload-artifact@v6
         with:
