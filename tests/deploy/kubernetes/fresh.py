@@ -7,6 +7,7 @@ pkg/controllers/node/termination is followed. No autoscaler runs.
 import json
 import os
 import re
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -71,7 +72,7 @@ def torch_pod(mode: str, selector: dict[str, str]) -> dict[str, Any]:
             {
                 "name": "main",
                 "image": IMAGE,
-                "command": ["/usr/bin/python3", "-uc", SCRIPT, "/ckpt/dcp", mode],
+                "command": ["/opt/job-python/bin/python3", "-uc", SCRIPT, "/ckpt/dcp", mode],
                 "env": [{"name": name, "value": value} for name, value in env.items()],
                 # one rank for each node
                 "resources": {"requests": {"memory": "50Gi"}},
@@ -98,11 +99,9 @@ def run_control() -> str:
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor() as pool:
 
         def run(rank: int) -> str:
-            env = f"PYTHONPATH={os.environ['KUBE_CACHE']}/packages JOB_COMPLETION_INDEX={rank}"
+            env = f"JOB_COMPLETION_INDEX={rank}"
             env += " MASTER_ADDR=127.0.0.1 MASTER_PORT=29500 GLOO_SOCKET_IFNAME=lo"
-            return inside(
-                "env", *env.split(), "/usr/bin/python3", "-c", SCRIPT, directory, "control"
-            )
+            return inside("env", *env.split(), sys.executable, "-c", SCRIPT, directory, "control")
 
         return weights_in("".join(pool.map(run, (0, 1))))
 

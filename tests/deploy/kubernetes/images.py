@@ -8,11 +8,12 @@ import tarfile
 from pathlib import Path
 
 ENV = ["PATH=/opt/ckptfs/bin:/usr/sbin:/usr/bin", "AWS_EC2_METADATA_DISABLED=true"]
+BASE = ["base.tar", "job.tar"]
 IMAGES = {  # name: layers, entry point
     "localhost/pause:1": (["pause.tar"], ["/pause"]),
-    "localhost/ckptfs:1": (["base.tar", "ckptfs.tar"], ["ckptfs"]),
-    "localhost/ckptfs:2": (["base.tar", "ckptfs.tar"], ["ckptfs"]),  # for the upgrade
-    "localhost/ckptfs:release": (["base.tar", f"{sys.argv[1]}.tar"], ["ckptfs"]),
+    "localhost/ckptfs:1": ([*BASE, "ckptfs.tar"], ["ckptfs"]),
+    "localhost/ckptfs:2": ([*BASE, "ckptfs.tar"], ["ckptfs"]),  # for the upgrade
+    "localhost/ckptfs:release": ([*BASE, f"{sys.argv[1]}.tar"], ["ckptfs"]),
     "localhost/etcd:1": (["base.tar", "etcd.tar"], ["etcd"]),
 }
 
