@@ -43,6 +43,7 @@ def copy_programs(tree: Path) -> None:
 def remove_unused(packages: Path) -> None:
     """Removes paths of the build, and needless files: shared filesystems have quotas on their number."""
     shutil.rmtree(packages / "bin")
+    shutil.rmtree(packages / "tzdata/zoneinfo")  # botocore asks dateutil for no zone by its name
     for record in packages.glob("*.dist-info/direct_url.json"):
         record.unlink()
     for service in packages.glob("boto*/data/*/"):

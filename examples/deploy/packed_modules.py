@@ -26,7 +26,9 @@ def install() -> None:
     with open(top + PACK, "rb") as file:  # the forks of ckptfs close all descriptors
         data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ, trackfd=False)
     table = marshal.loads(data[int.from_bytes(data[-OFFSET_BYTES:]) :])
-    directories = {top + source[: source.rfind("/") + 1] for source in table}
+    # a directory such as site-packages may have only packages
+    packages = [source.rpartition("/")[0] for source in table if source.endswith("/__init__.py")]
+    directories = {top + name[: name.rfind("/") + 1] for name in (*table, *packages)}
 
     class Loader(machinery.SourceFileLoader):
         def get_code(self, fullname: str) -> CodeType:
