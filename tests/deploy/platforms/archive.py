@@ -15,12 +15,23 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.platforms import building, downloads
-from tests.deploy.platforms.release import ENV, NODE, ONE_JOB, Root, overlay, run_quickstart
+from tests.deploy.platforms.release import (
+    ENV,
+    MOUNT,
+    NODE,
+    ONE_JOB,
+    Root,
+    kill_worker,
+    overlay,
+    run_quickstart,
+)
 from tests.deploy.platforms.slurm import run_isolated
 from tests.replicator.writeback.test_killed import S3
 from tests.support.harness import REPO_ROOT
 from tests.support.services.certificates import CERTIFICATE, server_context
 from tests.support.services.fault_proxy import FaultProxy
+from tests.upgrade.installing import PREVIOUS
+from tests.upgrade.test_restart import job
 
 # $1: the unpacked archive
 SHARE = (
@@ -64,6 +75,34 @@ def root(request: pytest.FixtureRequest, unpacked: Path, tmp_path: Path) -> Iter
 
 def test_job_resumes_after_its_crash_and_that_of_its_node(root, tmp_path):
     run_quickstart(root, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("directory", "prepare"),
+    [
+        pytest.param("/srv", "", id="beside"),
+        pytest.param("/opt", "", id="over"),
+        pytest.param("/opt", "mv /opt/ckptfs /opt/old", id="moved"),
+        pytest.param("/opt", "rm -r /opt/ckptfs", id="deleted"),
+    ],
+)
+def test_archive_with_another_python_needs_a_new_mount(directory, prepare, tmp_path):
+    ckptfs = f"{directory}/ckptfs/bin/ckptfs"
+    with overlay(debian_11(), tmp_path) as root:
+        building.unpack_archive(root.path / "opt", PREVIOUS)
+        root.run("""mkdir /mnt/a; /opt/ckptfs/bin/ckptfs mount /mnt/a --size 64MiB
+            head -c 20M /dev/urandom > /model; cp /model /mnt/a""")
+        with job(MOUNT, MOUNT, "run"):
+            root.run(prepare)
+            building.unpack_archive(Path(f"{root.path}{directory}"))
+            (line,) = root.run(f"{ckptfs} restart /mnt/a", fails=True).splitlines()
+            assert "unmount and mount again" in line
+            kill_worker(root, ckptfs)
+        files = root.run("cd /mnt/a; find . -type f -exec md5sum {} + | sort")
+        root.run(f"{ckptfs} umount /mnt/a; {ckptfs} mount /mnt/a --size 64MiB")
+        assert root.run("cd /mnt/a; find . -type f -exec md5sum {} + | sort") == files
+        root.run(f"cmp /model /mnt/a/model; {ckptfs} restart /mnt/a")
+        root.run(f"{ckptfs} umount /mnt/a --discard")
 
 
 def test_user_runs_the_demonstration_and_the_benchmark(root):
@@ -151,4 +190,5 @@ def test_build_refuses_a_binary_for_a_newer_glibc(unpacked):
 if __name__ == "__main__":
     for prepare in (building.release, debian_11, glibc_2_17):
         prepare()
+    building.release(PREVIOUS)
     sys.exit(run_isolated(__file__))
