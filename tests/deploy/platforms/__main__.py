@@ -150,9 +150,8 @@ PARTS: dict[str, Callable[[], bool]] = {
     "training": partial(with_training, "losses", "small_files", "existing_run"),
     "nfs": on_nfs,
     "installation": partial(run_module, "installation"),
-    "python3.12": partial(on_python, "3.12"),
-    "python3.13": partial(on_python, "3.13"),
     "python3.14": partial(on_python, "3.14"),
+    "python3.15": partial(on_python, "3.15"),
     "linux5.10": partial(
         on_kernel,
         virtual_machine.LINUX_5_10,

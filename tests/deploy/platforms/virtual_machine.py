@@ -1,6 +1,6 @@
 """Runs pytest on another kernel, in qemu with software emulation, without a network or a disk.
 
-The guest has Debian 13's Python and a copy of the repository in RAM. Its clock counts instructions, so that slow
+The guest has Debian 14's Python and a copy of the repository in RAM. Its clock counts instructions, so that slow
 emulation causes no timeouts.
 """
 
@@ -21,7 +21,7 @@ from tests.deploy.platforms import building, downloads, small_kernel
 from tests.fs.direct import lib as direct_lane
 from tests.support.harness import REPO_ROOT
 
-PYTHON = "3.13"
+GUEST_SUITE, PYTHON = "forky", "3.14"
 TIMEOUT_S = 1800
 PASSED = "guest: tests passed"
 INIT = """#!/bin/sh
@@ -82,7 +82,7 @@ def run_tests(
     system = downloads.cached(
         "-".join([machine.suite, machine.kernel, *machine.packages.split()]),
         functools.partial(_build_system, machine, compiler),
-        str(downloads.libraries()),
+        f"{GUEST_SUITE} {downloads.libraries()}",
     )
     kernel = (
         small_kernel.build(machine.suite, machine.option) if machine.option else system / "kernel"
@@ -140,7 +140,7 @@ def _build_system(machine: Machine, compiler: Path, system: Path) -> None:
     system.mkdir()
     downloads.debian(kernel, machine.suite, machine.architecture, machine.kernel, only="linux-*")
     packages = f"python3-pyfuse3 coreutils dash busybox {machine.packages}".split()
-    downloads.debian(root, "trixie", machine.architecture, *packages)
+    downloads.debian(root, GUEST_SUITE, machine.architecture, *packages)
     for name in ("proc", "sys", "dev", "tmp", "run", "modules"):
         (root / name).mkdir(exist_ok=True)
     for name in ("bin", "sbin", "lib", "lib64"):
