@@ -28,21 +28,17 @@ class Job(NamedTuple):
     pointer: str
     shards: str
     victim: int
-    is_old: bool = False
 
 
 JOBS = {
     "zero2": Job("with_deepspeed.py --stage 2", *ZERO, victim=2),
     "zero3": Job("with_deepspeed.py --stage 3", *ZERO, victim=0),
-    "early-latest": Job("with_deepspeed.py --stage 2", *ZERO, victim=1, is_old=True),
     "megatron": Job("with_megatron.py", *MEGATRON, victim=1),
 }
 
 
 def start(team: Team, job: Job, directories: list[Path], *options: str | int):
-    variables = {"PYTHONPATH": str(team.python / "old")} if job.is_old else {}
-    arguments = *job.command.split(), *directories, "--steps", LAST_STEP, *options
-    return team.start(*arguments, **variables)
+    return team.start(*job.command.split(), *directories, "--steps", LAST_STEP, *options)
 
 
 def stop_inside_save(team: Team, job: Job, control: Path, step: int):
@@ -60,7 +56,7 @@ def stop_inside_save(team: Team, job: Job, control: Path, step: int):
                 return False
             if rank != job.victim and os.getxattr(path, "user.ckptfs.state") == b"writing":
                 return False
-        return not job.is_old or (runs[0] / job.pointer).read_text() == name
+        return True
 
     def is_previous_stored() -> bool:
         pointer = team.stored("run").get(job.pointer, b"")

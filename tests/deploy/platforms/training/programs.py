@@ -8,18 +8,18 @@ from tests.deploy.platforms import downloads
 from tests.support.harness import REPO_ROOT
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
-OLD_DEEPSPEED = "deepspeed==0.17.6"  # writes `latest` in place, and does not wait for other ranks
+AWS = "awscli==1.46.3"  # needs an older python-dateutil than the lock file has
 
 
 def install() -> Path:
-    """Returns a Python environment that runs at any path. Its directory `old` has OLD_DEEPSPEED."""
+    """Returns a Python environment that runs at any path. Its directory `aws` has AWS."""
 
     def fill(directory: Path) -> None:
         downloads.conda(directory, f"python={sysconfig.get_python_version()}", "pip")
-        pip = [directory / "bin/python", *downloads.PIP_INSTALL, "--no-warn-script-location"]
-        old = ["--no-deps", "--target", directory / "old", OLD_DEEPSPEED]
-        for arguments in (old, ["-r", REQUIREMENTS]):
-            subprocess.run([*pip, *arguments], check=True)
+        locked = [*downloads.PIP_INSTALL, "--no-warn-script-location", "-r", REQUIREMENTS]
+        apart = ["-m", "pip", "install", "-q", "--target", directory / "aws", AWS]
+        for arguments in (locked, apart):
+            subprocess.run([directory / "bin/python", *arguments], check=True)
 
     pins = (path.read_text() for path in (REQUIREMENTS, REPO_ROOT / "requirements-test.lock"))
-    return downloads.cached("training", fill, "".join((*pins, OLD_DEEPSPEED)))
+    return downloads.cached("training", fill, "".join((*pins, AWS)))

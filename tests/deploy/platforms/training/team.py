@@ -129,7 +129,8 @@ class Team:
 
     def aws(self, *arguments: str | Path) -> None:
         endpoint = "--endpoint-url", self._rgw.endpoint_url
-        self.start("-m", "awscli", *endpoint, *arguments, **self._rgw.credentials_env()).finish()
+        variables = self._rgw.credentials_env() | {"PYTHONPATH": str(self.python / "aws")}
+        self.start("-m", "awscli", *endpoint, *arguments, **variables).finish()
 
     def stored(self, name: str) -> dict[str, bytes]:
         """Returns the objects below a directory of the mount, by their paths from there."""

@@ -1,6 +1,5 @@
 """Trains a small model with ZeRO on CPUs. DeepSpeed itself names the checkpoints and writes `latest`."""
 
-import contextlib
 import importlib
 
 import deepspeed
@@ -41,8 +40,7 @@ def run_rank(rank, directory, options):
     return ranks.train(Job(options.stage), rank, directory, options)
 
 
-# Otherwise each rank imports these, which takes most of its time. Version 0.17 may lack the second.
+# Otherwise each rank imports these, which takes most of its time.
 for module in ("torch._dynamo", "deepspeed.runtime.zero.muon.muon_optimizer"):
-    with contextlib.suppress(ImportError):
-        importlib.import_module(module)
+    importlib.import_module(module)
 ranks.launch(run_rank)
