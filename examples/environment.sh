@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Sourced by quickstart.sh and three_nodes.sh. Creates missing virtual environments for ckptfs and torch.
+# Sourced by quickstart.sh and three_nodes.sh. Creates virtual environments for ckptfs and torch, if they are missing
+# or have a Python before that of .python-version.
 #
 #   QUICKSTART_DAEMON_VENV   virtual environment for ckptfs (default: .venv-quickstart in the repository)
 #   QUICKSTART_TRAIN_VENV    virtual environment for torch, without ckptfs (default: .venv-train in the repository)
@@ -24,35 +25,31 @@ install_packages() {
     fi
 }
 
-python=
-for candidate in python3 python3.14 python3.13 python3.12 python3.11; do
-    if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-        python=$candidate
-        break
-    fi
-done
+# shellcheck source=python.sh
+source "$repo/examples/python.sh"
 
-# pyfuse3 is built from source, with the C headers of libfuse and of Python.
-if [[ ! -x $daemon_venv/bin/ckptfs ]]; then
-    packages=(fuse3 libfuse3-dev pkg-config gcc)
-    headers='import os, sys, sysconfig; sys.exit(not os.path.exists(sysconfig.get_paths()["include"] + "/Python.h"))'
-    if [[ -z $python ]]; then
-        packages+=(python3 python3-dev python3-venv)
-    elif ! "$python" -c "$headers" || ! "$python" -c 'import ensurepip' 2>/dev/null; then
-        version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-        packages+=("python$version-dev" "python$version-venv")
-    fi
-    install_packages "${packages[@]}"
-    python=${python:-python3}
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        die "Python 3.11 or later is needed; get one from conda-forge, and put it first on PATH"
+choose_python() {
+    local later=python3.$((${python_version#3.} + 1))
+    python=$(find_python '>=' python3 "$later" "python$python_version") ||
+        die "no Python $python_version or later is in PATH; install one, for example from conda-forge"
+    mapfile -t packages < <(missing_python_packages "$python")
+}
+
+# The command fails in an environment of an older Python.
+if ! "$daemon_venv/bin/ckptfs" --version >/dev/null 2>&1; then
+    choose_python
+    install_packages fuse3 libfuse3-dev pkg-config gcc "${packages[@]}" # pyfuse3 is built from source
     say "installing ckptfs into $daemon_venv"
-    "$python" -m venv --clear "$daemon_venv"
+    make_venv "$python" "$daemon_venv"
     "$daemon_venv/bin/pip" install -q -e "$repo"
 fi
-if ! "$train_venv/bin/python" -c 'import torch' 2>/dev/null; then
+# The user's own environment with torch is kept, whichever Python it has.
+if ! "$train_venv/bin/python" -c 'import torch' 2>/dev/null ||
+    { [[ -z ${QUICKSTART_TRAIN_VENV:-} ]] && ! is_python "$train_venv/bin/python" '>='; }; then
+    choose_python
+    ((${#packages[@]} == 0)) || install_packages "${packages[@]}"
     say "installing $torch into $train_venv"
-    "$python" -m venv --clear "$train_venv"
+    make_venv "$python" "$train_venv"
     "$train_venv/bin/pip" install -q "$torch" numpy
 fi
 # shellcheck disable=SC2034 # used by the scripts that source this one

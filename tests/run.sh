@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the checks of this repository. Works on a fresh machine with apt and Python 3.11 or later, as root:
+# Runs the checks of this repository. Works on a fresh machine with apt and the Python of .python-version, as root:
 #
 #     ./tests/run.sh                                 lint, types and the short tier of tests
 #     ./tests/run.sh --rest                          the other tests that CI runs, without lint and types
@@ -15,7 +15,7 @@
 # needs no network. Fails if the tests leave a mount or a process behind. A failed test leaves its logs in build/failures.
 #
 #   CKPTFS_TEST_VENV        directory of the virtual environment (default: .venv-test in the repository)
-#   CKPTFS_TEST_PYTHON      Python to create it with (default: the first of python3, python3.13, ... that is >= 3.11)
+#   CKPTFS_TEST_PYTHON      Python to create it with (default: the one in PATH with the version of .python-version)
 #   CKPTFS_TEST_WORKERS     number of pytest processes (default: two for each core, with --quick one; at most one for 2 GiB)
 #   CKPTFS_TEST_TIMEOUT_S   time limit for each run of pytest in seconds (default: 7200)
 set -euo pipefail
@@ -130,6 +130,9 @@ LIST
         command -v debootstrap >/dev/null || echo debootstrap
         [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || echo debian-archive-keyring
     fi
+    [[ -z $python ]] || missing_python_packages "$python"
+    # The distribution's Python runs the last release (tests/support/other_pythons.py).
+    [[ $needs == quick || ! -x /usr/bin/python3 || -x /usr/bin/python3-config ]] || echo python3-dev
     if command -v pkg-config >/dev/null && pkg-config --exists fuse3; then return; fi
     echo libfuse3-dev
 }
@@ -150,35 +153,17 @@ install_packages() {
 
 quick_packages=(greenlet hypothesis import-linter kubernetes-validate mypy numpy pytest-timeout pytest-xdist ruff setuptools)
 
-find_python() {
-    local candidate
-    for candidate in ${CKPTFS_TEST_PYTHON:-python3 python3.13 python3.12 python3.11}; do
-        if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-            echo "$candidate"
-            return
-        fi
-    done
-    return 1
-}
-
-make_venv() {
-    local python
-    if ! python=$(find_python) && [[ $EUID == 0 ]] && command -v apt-get >/dev/null; then
-        apt-get update -qq && apt-get install -y -qq python3 python3-venv python3-dev >/dev/null
-        python=$(find_python)
+# Sets `python`, unless the environment exists and has the right version.
+python=
+choose_python() {
+    if is_python "$venv/bin/python" '==' && [[ -x $venv/bin/pip ]]; then return; fi
+    if [[ -n ${CKPTFS_TEST_PYTHON:-} ]]; then
+        python=$(find_python '==' "$CKPTFS_TEST_PYTHON") ||
+            die "CKPTFS_TEST_PYTHON: $CKPTFS_TEST_PYTHON is no Python $python_version, which the tests need; name one"
+    else
+        python=$(find_python '==' "python$python_version" python3) ||
+            die "no Python $python_version is in PATH; install it, for example from conda-forge, or name it in CKPTFS_TEST_PYTHON"
     fi
-    [[ -n ${python:-} ]] || die "no Python >= 3.11 found; name one in CKPTFS_TEST_PYTHON"
-    # Debian has separate packages for ensurepip and for the C headers, which the build of pyfuse3 needs.
-    local probe='import ensurepip, os, sysconfig, sys
-sys.exit(not os.path.exists(os.path.join(sysconfig.get_paths()["include"], "Python.h")))'
-    if ! "$python" -c "$probe" 2>/dev/null && [[ $EUID == 0 ]]; then
-        local version
-        version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-        apt-get update -qq
-        apt-get install -y -qq "python$version-venv" "python$version-dev" >/dev/null
-    fi
-    rm -rf "$venv"
-    "$python" -m venv "$venv"
 }
 
 update_venv() {
@@ -187,9 +172,9 @@ update_venv() {
     local stamp installed
     stamp=$({ cat requirements-test.lock pyproject.toml setup.py mount/launcher/*ckptfs; echo "$repo"; } | sha256sum)
     installed=$(cat "$venv/ckptfs-stamp" 2>/dev/null) || true
-    if [[ -x $venv/bin/python && ($installed == "$stamp" || $installed == "$stamp $needs") ]]; then return; fi
+    if [[ -z $python && ($installed == "$stamp" || $installed == "$stamp $needs") ]]; then return; fi
     say "installing Python packages into $venv"
-    [[ -x $venv/bin/python ]] || make_venv
+    [[ -z $python ]] || make_venv "$python" "$venv"
     rm -f "$venv/ckptfs-stamp"
     if [[ $needs == quick ]]; then
         stamp+=" quick"
@@ -311,9 +296,13 @@ run_pytest() {
     [[ $status == 5 ]] || has_run=yes
 }
 
+# shellcheck source=../examples/python.sh
+source examples/python.sh
+choose_python
 install_packages
 update_venv
 PATH=$venv/bin:$PATH
+[[ $needs == quick ]] || python -m tests.support.other_pythons
 SECONDS=0
 python -m fs.fuse.library
 python -m compileall -q fs replicator mount # tests without root cannot save what they compile
