@@ -1,0 +1,69 @@
+"""A job that saves in processes of `multiprocessing` is treated the same under each start method, in each lane."""
+
+import itertools
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.frameworks.lib import ENVIRONMENT, LOOPBACK, need_installed
+from tests.mount.run.node.test_containers import account as account
+from tests.support.harness import REPO_ROOT
+from tests.support.tiers import mostly_long
+from tests.support.waiting import PROGRAM_S
+
+pytestmark = pytest.mark.mount
+METHODS, LANES = ("fork", "forkserver"), ("passthrough", "direct", "plain")
+LAYOUTS = "pool", "one by one", "with the trainer", "state"
+
+
+def run_job(account, lane, script):
+    """Returns the output of a script that finds the checkout in $SOURCE. Only root has passthrough."""
+    run = f"ckptfs run --size 256MiB {'--no-preload' * (lane == 'plain')} --over . --"
+    variables = " ".join(f"{name}={value}" for name, value in (ENVIRONMENT | LOOPBACK).items())
+    script = f"export {variables}\n{script}"
+    if lane != "passthrough":
+        return account.run(f"SOURCE=../source {run} $JOB", script)
+    env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "CKPTFS_RUN_DIR": account.base / "run"}
+    output = subprocess.check_output(
+        [*run.split(), "sh", "-ec", script],
+        env=env | {"SOURCE": REPO_ROOT, "HOME": account.base},
+        cwd=account.store,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=PROGRAM_S,
+    )
+    assert "I/O path: passthrough" in output
+    return output
+
+
+@pytest.mark.parametrize(
+    ("method", "lane", "layout", "victim"),
+    mostly_long(
+        list(itertools.product(METHODS, LANES, LAYOUTS, ("trainer", "all"))),
+        ("forkserver", "passthrough", "one by one", "trainer"),
+        ("forkserver", "direct", "state", "trainer"),
+        ("forkserver", "plain", "pool", "all"),
+        ("fork", "direct", "pool", "all"),
+    ),
+)
+def test_workers_belong_to_their_trainer(account, method, lane, layout, victim):
+    train = f"python3 $SOURCE/tests/support/workloads/saving_workers.py {method} '{layout}'"
+    output = run_job(account, lane, f"! {train} 4 {victim}; {train} 0")
+    assert re.findall("loaded:.*", output) == ["loaded:", "loaded: 3 3"], output
+    if lane != "passthrough":
+        assert set(re.findall("direct: (.*)", output)) == {str(lane == "direct")}
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize(
+    ("method", "lane"),
+    mostly_long(list(itertools.product(METHODS, LANES)), ("forkserver", "direct")),
+)
+def test_killed_data_loader_takes_no_async_save_along(account, method, lane):
+    need_installed("torch")
+    train = f"python3 $SOURCE/tests/frameworks/jobs/start_methods.py {method}"
+    output = run_job(account, lane, f"! {train} save; {train} load")
+    assert "loaded: step_3 [84.0] 8" in output and "undone" not in output, output
+    assert (account.store / "run/step_3/.metadata").exists()
