@@ -18,6 +18,7 @@ from mount.bench.report import CYCLE, MOUNT, SHM, Row
 from mount.bench.targets import PREFIX
 from mount.system import mounts
 from replicator.cluster.etcd import Etcd
+from tests.benchmarks import serial
 from tests.s3.bucket import Bucket
 from tests.support import harness
 from tests.support.forking import shell_commands
@@ -204,3 +205,21 @@ def test_minimal_fs() -> None:
         assert os.listdir(path) == ["b"]
         assert (path / "b").read_bytes() == b"x" * 5000
     assert not path.exists()
+
+
+@pytest.mark.slow
+def test_time_under_the_gil_leaves_out_code_that_drops_it(tmp_path: Path) -> None:
+    def share_of(work: str) -> float:
+        """Returns the part of a process's CPU time in which it has held the GIL."""
+        variables = serial.count_gil(counters := tmp_path / str(len(work)))
+        code = (
+            f"import hashlib, os, time\nwhile time.process_time() < 0.5: {work}\nprint(os.getpid())"
+        )
+        pid = subprocess.check_output(["env", *variables, sys.executable, "-S", "-c", code])
+        return int.from_bytes((counters / pid.decode().strip()).read_bytes(), sys.byteorder) / 0.5e9
+
+    assert (
+        share_of("sum(range(1000))")
+        > 2 * share_of("hashlib.pbkdf2_hmac('md5', b'', b'', 9999)")
+        > 0
+    )
