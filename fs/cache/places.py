@@ -25,6 +25,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from fs import presence
 from fs.cache.local_disk.disk import SUFFIX, THREADS, Disk
 from fs.cache.local_disk.overflow import Overflow, is_overflow_path
 from fs.cache.reclaimer import Reclaimer
@@ -50,10 +51,10 @@ class Places:
         self._has_trash = trio.Event()
         self._sync_locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
         self._sync_limiter = trio.CapacityLimiter(THREADS)
-        if (root / DISK_LINK).is_symlink():
+        if presence.is_symlink(root / DISK_LINK):
             path = os.readlink(root / DISK_LINK)
             if is_overflow_path(path):
-                self.disk = Overflow(path, is_used=(root / USED).exists())
+                self.disk = Overflow(path, is_used=presence.exists(root / USED))
             else:
                 self.disk = Disk(path, disk_limit)
         for name in (NEW,) if self.disk is None else (NEW, TRASH, SUMS):

@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from fs import presence
 from fs.errors import FsError, IndexDamaged, exists
 from fs.metadata.node_ids import NodeIds
 from fs.types import ROOT_INO, Attr, DirEntry, InodeNumber
@@ -179,7 +180,7 @@ class Index:
         self._refused_s = -math.inf
         self._has_own_reserve = False
         self._shared_free_bytes: int | None = None
-        if not path.exists():
+        if not presence.exists(path):
             _create(path)
         # also for modules that query tables themselves (objects, multipart uploads, cache)
         self.db = sqlite3.connect(path, isolation_level=None, cached_statements=256)

@@ -22,6 +22,7 @@ from mmap import PAGESIZE
 import trio
 from xxhash import xxh3_64_digest
 
+from fs import presence
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import is_part_of_save
 from fs.metadata.database import Index
@@ -118,11 +119,11 @@ class Changes:
 
     def was_edited(self, ino: int) -> bool:
         """Returns whether an earlier worker has left steps of a file."""
-        return (self._directory / str(ino)).exists()
+        return presence.exists(self._directory / str(ino))
 
     def was_appended(self, ino: int) -> bool:
         """Returns whether all writers of a file under an earlier worker have appended."""
-        return (self._directory / f"{ino}{APPENDS}").exists()
+        return presence.exists(self._directory / f"{ino}{APPENDS}")
 
     # writers
 

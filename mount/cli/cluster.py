@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount import lifecycle
 from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
@@ -61,8 +62,8 @@ def make_authority(directory: Path, days: int) -> bool:
     from mount.daemon.bootstrap.certificates import Authority  # slow to import
 
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if (directory / CA).exists():
-        if not (directory / CA_KEY).exists():
+    if presence.exists(directory / CA):
+        if not presence.exists(directory / CA_KEY):
             raise CkptfsError(
                 f"{directory / CA_KEY}: missing, and needed to sign certificates; restore it, or use a new directory"
             )
@@ -80,7 +81,7 @@ def make_node(directory: Path, node: str, days: int) -> Path:
 
     check_node(node, {})
     target = directory / node
-    if target.exists():
+    if presence.exists(target):
         raise CkptfsError(f"{target}: exists; remove it to make new certificates for {node}")
     texts = ((directory / name).read_text(errors="replace") for name in (CA, CA_KEY))
     key = certificates.new_key()

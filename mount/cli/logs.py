@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 import click
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.console.output import only_mount, optional_mountpoint, say, say_warnings
 from mount.login.places import plain_store
@@ -102,7 +103,7 @@ def _kept_logs() -> dict[str, RunDir]:
     if not os.path.lexists(base) or base.lstat().st_uid != os.getuid():
         return {}
     runs = [RunDir(name, base) for name in sorted(os.listdir(base)) if run_dir.is_valid_name(name)]
-    return {run.name: run for run in runs if run.is_own() and run.log.exists()}
+    return {run.name: run for run in runs if run.is_own() and presence.exists(run.log)}
 
 
 def _open(run: RunDir) -> BinaryIO:

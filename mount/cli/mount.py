@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from fs import presence
 from fs.errors import STORE_LOST, CkptfsError, CodedError
 from mount import lifecycle
 from mount.cli.status import agent_report, report_lines, report_of
@@ -527,7 +528,7 @@ def _print_json(mountpoint: str, done: lifecycle.Unmounted, *, discard: bool) ->
 
 
 def _used_bytes(run: run_dir.RunDir) -> int:
-    return shutil.disk_usage(run.arena).used if run.arena.is_dir() else 0
+    return shutil.disk_usage(run.arena).used if presence.is_dir(run.arena) else 0
 
 
 def _print_unmounted(

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.console.output import (
     JOB_RAM,
@@ -261,7 +262,7 @@ def report_of(
     if supervisor is None:
         if not run.is_mounted_as(mounts.mount_at(run.mountpoint())):
             report["state"] = "unmounted"  # also while it starts: a job would write below the mount
-        if run.arena.is_dir():
+        if presence.is_dir(run.arena):
             usage = shutil.disk_usage(run.arena)
             report["arena"] = {"path": str(run.arena), "used_bytes": usage.used}
         return report

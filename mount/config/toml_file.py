@@ -12,6 +12,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+from fs import presence
 from mount.config.settings import ConfigError
 
 MAX_BYTES = 1 << 20
@@ -49,7 +50,7 @@ def read_toml(path: Path) -> dict[str, Any]:
 def is_read_once(path: Path) -> bool:
     """Returns whether a second read, or another process, gets other contents: from a pipe or a descriptor."""
     is_descriptor = os.path.abspath(path).startswith(("/dev/fd/", "/dev/stdin", "/proc/"))
-    return is_descriptor or not path.is_file()
+    return is_descriptor or not presence.is_file(path)
 
 
 def read_bytes(path: Path) -> bytes:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.console.output import Duration
 from mount.system import mounts
@@ -57,7 +58,7 @@ def csi(
     if os.getuid() != 0:
         raise CkptfsError("csi mounts volumes for pods: run it as root")
     registry = kubelet_dir.absolute() / "plugins_registry"
-    if not registry.is_dir():
+    if not presence.is_dir(registry):
         raise CkptfsError(f"{registry}: no such directory; pass the kubelet's --kubelet-dir")
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import trio
 
+from fs import presence
 from fs.fuse.callers import unmounts
 from fs.fuse.takeover import OpenTable
 from fs.threads import run_in_thread
@@ -44,7 +45,7 @@ class LastDrain:
         self._in_use: Path | None = None
         if (info := mounts.info_at(self._run.mountpoint())) is not None:
             path = Path("/sys/class/bdi", info.device)
-            self._in_use = path if path.exists() else None
+            self._in_use = path if presence.exists(path) else None
         self._closes_done = trio.Event()
 
     async def before_statfs(self, request: int) -> None:
@@ -65,7 +66,7 @@ class LastDrain:
         After `umount --force`, programs still have their files open.
         """
         with trio.move_on_after(UNUSED_S if self._in_use and self._table.opens() else 0) as waiting:
-            while self._in_use is None or self._in_use.exists():  # noqa: ASYNC110
+            while self._in_use is None or presence.exists(self._in_use):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         if not waiting.cancelled_caught:
             for fh, count in self._table.opens():
@@ -116,6 +117,6 @@ class LastDrain:
 
     def _say(self, level: int, line: str, priority: int = syslog.LOG_NOTICE) -> None:
         log.log(level, "%s", line)
-        if self._run.log.exists() and os.path.samestat(os.fstat(2), self._run.log.stat()):
+        if presence.exists(self._run.log) and os.path.samestat(os.fstat(2), self._run.log.stat()):
             syslog.openlog("ckptfs", facility=syslog.LOG_DAEMON)
             syslog.syslog(priority, one_line(f"{self._run.mountpoint()}: {line}"))

@@ -15,6 +15,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.fuse.library import LIBRARY
 from mount.config import active, loader
@@ -145,7 +146,7 @@ def check_memory() -> list[DoctorFinding]:
     arenas = [
         (run.name, shutil.disk_usage(run.arena).used)
         for run in run_dir.all_run_dirs()
-        if run.arena.is_dir() and os.path.ismount(run.arena)
+        if presence.is_dir(run.arena) and os.path.ismount(run.arena)
     ]
     meminfo, sizes = memory.meminfo(), (memory.memory_limit_bytes(), memory.available_bytes())
     if _is_user():

@@ -5,6 +5,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.console.output import size_text
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
@@ -23,7 +24,7 @@ def check_disk(directory: str) -> list[DoctorFinding]:
     path = Path(os.path.realpath(directory))
     try:
         disk_dir.check(directory)
-        existing = path if path.exists() else path.parent
+        existing = path if presence.exists(path) else path.parent
         with tempfile.TemporaryFile(dir=existing, buffering=0) as file:
             file.write(b"\0")
             os.fsync(file.fileno())

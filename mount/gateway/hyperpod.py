@@ -25,6 +25,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 import msgspec
 import xxhash
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.retention import StepRetention
@@ -233,7 +234,7 @@ class Handler(BaseHTTPRequestHandler):
         metadata = shards.metadata_path(name, step)
         if is_metadata:
             unfinished = shards.unfinished_path(name, "0", step)
-            path = unfinished.with_name(metadata.name) if unfinished.exists() else metadata
+            path = unfinished.with_name(metadata.name) if presence.exists(unfinished) else metadata
         with shards.writing(path, outdated=None if is_metadata else metadata) as fd:
             if self._receive(fd, head) != expected:
                 why = f"{name}, rank {rank}, step {step}: the data does not match its checksum; send it again"

@@ -33,6 +33,7 @@ from pathlib import Path
 
 import msgspec
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.shard_sizes import RECORD, SizesRecord, parsed_sizes, sizes_of
@@ -93,7 +94,9 @@ class Shards:
     def delete_namespace(self, name: str) -> bool:
         """Deletes a namespace with all its checkpoints; returns False if it does not exist."""
         directory = self._directory(name)
-        if not (directory / SETTINGS).is_file():  # another directory, which is not a namespace
+        if not presence.is_file(
+            directory / SETTINGS
+        ):  # another directory, which is not a namespace
             return False
         shutil.rmtree(directory)
         return True
@@ -101,7 +104,7 @@ class Shards:
     def delete_all(self) -> None:
         """Deletes every namespace. Anything else below the directory stays."""
         for path in self.root.iterdir():
-            if (path / SETTINGS).is_file():
+            if presence.is_file(path / SETTINGS):
                 shutil.rmtree(path)
 
     # shards
@@ -156,8 +159,8 @@ class Shards:
         """Returns whether the shards of a step end at *ranks*. The client's world_size may be wrong."""
         return (
             0 < ranks <= MAX_RANKS
-            and self.path(name, str(ranks - 1), step).exists()
-            and not self.path(name, str(ranks), step).exists()
+            and presence.exists(self.path(name, str(ranks - 1), step))
+            and not presence.exists(self.path(name, str(ranks), step))
         )
 
     def finish_step(self, name: str, step: str) -> None:
@@ -176,7 +179,7 @@ class Shards:
 
         *outdated*: the metadata of an earlier save. They are deleted before the rename, with their directory.
         """
-        missing = [each for each in path.parents if not each.exists()]
+        missing = [each for each in path.parents if not presence.exists(each)]
         temporary = path.with_name(f"{TEMPORARY}{uuid.uuid4().hex}")
         try:
             fd = _create(temporary)
@@ -215,7 +218,7 @@ class Shards:
         before_s = time.time() - ABANDONED_S
         for path in self.root.rglob(f"{TEMPORARY}*"):
             with contextlib.suppress(FileNotFoundError):
-                if path.is_file() and path.stat().st_mtime < before_s:
+                if presence.is_file(path) and path.stat().st_mtime < before_s:
                     path.unlink()
 
     # steps
@@ -281,7 +284,7 @@ class Shards:
             sizes = sizes_of(self.metadata_path(name, step))
         except OSError, ValueError:
             unfinished = self.unfinished_path(name, rank, step)
-            return unfinished if unfinished.exists() else shard
+            return unfinished if presence.exists(unfinished) else shard
         is_metadata = int(rank) not in sizes or (is_first and rank != "0")
         return self.metadata_path(name, step) if is_metadata else shard
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from fs import presence
 from fs.cache.arena import DATA, HELD
 from fs.checkpoints.kinds import BESIDE_SAVES, SMALL_BYTES, WEIGHTS, kind_of
 from fs.checkpoints.names import ASIDE, is_best, is_temporary, recognise
@@ -149,7 +150,7 @@ class LeftoverFiles:
 
         *policy*: None if the store is that of another run now, whose saves supersede nothing.
         """
-        links = [path for path in (self._arena / UNSAVED).rglob("*") if path.is_file()]
+        links = [path for path in (self._arena / UNSAVED).rglob("*") if presence.is_file(path)]
         named: dict[tuple[int, int], list[Path]] = {}
         for link in links:
             named.setdefault(_identity(link), []).append(link)
@@ -324,7 +325,7 @@ class LeftoverFiles:
 
 
 def _status(path: Path) -> os.stat_result:
-    return path.stat() if path.exists() else path.lstat()  # its disk may be offline
+    return path.stat() if presence.exists(path) else path.lstat()  # its disk may be offline
 
 
 def _identity(path: Path) -> tuple[int, int]:
@@ -335,7 +336,7 @@ def _identity(path: Path) -> tuple[int, int]:
 def _link(path: Path, link: Path) -> bool:
     try:
         link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if path.is_symlink():  # its relative target would not work there
+        if presence.is_symlink(path):  # its relative target would not work there
             link.symlink_to(path.resolve())
         else:
             os.link(path, link)
@@ -346,7 +347,7 @@ def _link(path: Path, link: Path) -> bool:
 
 def _remove(path: Path) -> None:
     """Removes a name of the arena. The last one takes its contents on a disk with it."""
-    if path.is_symlink() and path.lstat().st_nlink == 1:
+    if presence.is_symlink(path) and path.lstat().st_nlink == 1:
         with contextlib.suppress(OSError):
             path.resolve().unlink()
     path.unlink()

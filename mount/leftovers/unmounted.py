@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
 from fs.metadata.store_identity import arena_id, recorded_store
@@ -31,7 +32,7 @@ def opened(run: RunDir, *, as_copy: bool = False) -> Iterator[Index]:
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, lock_fd)
         path = run.index / "index.sqlite"
-        if as_copy and path.exists():
+        if as_copy and presence.exists(path):
             with contextlib.suppress(OSError):
                 elsewhere = stack.enter_context(tempfile.TemporaryDirectory(prefix="ckptfs-"))
                 for file in run.index.glob(f"{path.name}*"):

@@ -11,6 +11,7 @@ import shutil
 from mmap import PAGESIZE
 from pathlib import Path
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.system import disk_dir, mounts
 from mount.system.quota import user_space
@@ -92,7 +93,7 @@ def remove_all(run_path: Path, *, keep_log: bool) -> None:
     unmount(run_path)
     with contextlib.suppress(FileNotFoundError):  # already removed by the supervisor
         for path in run_path.iterdir():
-            if path.is_dir():
+            if presence.is_dir(path):
                 shutil.rmtree(path)
             elif path.name != LOG or not keep_log:
                 path.unlink()

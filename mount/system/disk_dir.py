@@ -23,6 +23,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.system import mounts
 
@@ -83,18 +84,18 @@ def check(directory: str) -> None:
             raise CkptfsError(
                 f"disk {path}: lies in the directory of another mount's disk; choose one beside it"
             )
-    if not path.exists():
-        if not path.parent.is_dir():
+    if not presence.exists(path):
+        if not presence.is_dir(path.parent):
             raise CkptfsError(
                 f"disk {path}: {path.parent} does not exist; mount the disk, or create it"
             )
         return
-    if not path.is_dir():
+    if not presence.is_dir(path):
         raise CkptfsError(f"disk {path}: not a directory; name one on a filesystem of that disk")
     if path.stat().st_uid != os.geteuid():
         raise CkptfsError(f"disk {path}: belongs to another user; choose a new directory")
     for name in sorted(os.listdir(path)):
-        if name != "lost+found" and not (_OURS.fullmatch(name) and (path / name).is_dir()):
+        if name != "lost+found" and not (_OURS.fullmatch(name) and presence.is_dir(path / name)):
             raise CkptfsError(
                 f"disk {path}: contains {name!r}, which is not from ckptfs; choose a new or empty directory"
             )
@@ -103,7 +104,7 @@ def check(directory: str) -> None:
 def _is_claimed(directory: Path) -> bool:
     with contextlib.suppress(OSError):
         names = filter(_OURS.fullmatch, os.listdir(directory))
-        return any((directory / name / OWNER).exists() for name in names)
+        return any(presence.exists(directory / name / OWNER) for name in names)
     return False
 
 
@@ -226,7 +227,7 @@ def _user_of(files: Path) -> Path | None:
         base, boot_id = Path(owner["run_dir"]).parent, owner["boot_id"]
     except FileNotFoundError, ValueError, LookupError, TypeError:
         return None
-    runs = base.iterdir() if boot_id == _boot_id() and base.is_dir() else ()
+    runs = base.iterdir() if boot_id == _boot_id() and presence.is_dir(base) else ()
     return next((run for run in runs if (own := linked(run)) and own.name == files.name), None)
 
 

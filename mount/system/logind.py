@@ -10,6 +10,7 @@ import pwd
 import re
 from pathlib import Path
 
+from fs import presence
 from mount.system import namespaces
 
 SHARED_MEMORY = Path("/dev/shm")
@@ -33,10 +34,12 @@ def may_delete(path: Path, uid: int) -> bool:
 def deletes_at_logout(path: Path, uid: int, root: Path = Path("/")) -> bool:
     """Returns whether a logout deletes a run directory of this user. *root*: of the machine's files."""
     try:
-        if not may_delete(path, uid) or not (root / "run/systemd/system").is_dir():  # sd_booted(3)
+        if not may_delete(path, uid) or not presence.is_dir(
+            root / "run/systemd/system"
+        ):  # sd_booted(3)
             return False
         with contextlib.suppress(KeyError):
-            if (root / "var/lib/systemd/linger" / pwd.getpwuid(uid).pw_name).exists():
+            if presence.exists(root / "var/lib/systemd/linger" / pwd.getpwuid(uid).pw_name):
                 return False
         return _is_enabled(root)
     except OSError:
@@ -56,7 +59,7 @@ def is_hidden(path: Path, uid: int, root: Path = Path("/")) -> bool:
 
 def _is_enabled(root: Path) -> bool:
     folders = [root / directory / "systemd" for directory in _DIRECTORIES]
-    mains = [_read(path) for folder in folders if (path := folder / "logind.conf").exists()]
+    mains = [_read(path) for folder in folders if presence.exists(path := folder / "logind.conf")]
     drop_ins = {
         path.name: path for folder in folders for path in folder.glob("logind.conf.d/*.conf")
     }

@@ -32,6 +32,7 @@ from typing import Literal
 
 import msgspec
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.system import logind, mounts, namespaces
 from mount.system.exit_status import EXIT_NO_MOUNT
@@ -135,7 +136,7 @@ class RunDir:
         """Creates it. Raises CkptfsError if it has another owner or unrelated files."""
         base, mode = self.path.parent, 0o711 if os.getuid() == 0 else 0o700
         for path in (base, self.path):
-            is_new = not path.exists()
+            is_new = not presence.exists(path)
             path.mkdir(mode=mode, parents=True, exist_ok=True)
             if not _is_directory_of(os.getuid(), path):
                 raise CkptfsError(
@@ -174,7 +175,7 @@ class RunDir:
 
     def is_live(self) -> bool:
         """Returns whether the supervisor runs."""
-        if not (self.path / "lock").exists():
+        if not presence.exists(self.path / "lock"):
             return False
         if not self.is_own():
             return self._is_listening()  # only the owner can open the lock
@@ -251,7 +252,7 @@ class RunDir:
 
     def has_data(self) -> bool:
         """Returns whether it contains files of a mount."""
-        return (self.index / "index.sqlite").exists()
+        return presence.exists(self.index / "index.sqlite")
 
     def is_of_job(self) -> bool:
         """Returns whether `ckptfs run` has made it."""
@@ -338,7 +339,7 @@ def all_run_dirs() -> list[RunDir]:
         return []
     names = [path.name for path in sorted(base.iterdir()) if is_valid_name(path.name)]
     found = [RunDir(name, base) for name in names]
-    return [run for run in found if run.is_own() and (run.path / "lock").exists()]
+    return [run for run in found if run.is_own() and presence.exists(run.path / "lock")]
 
 
 def all_mounts() -> tuple[list[RunDir], list[str]]:

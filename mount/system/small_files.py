@@ -5,6 +5,8 @@ import errno
 import os
 from pathlib import Path
 
+from fs import presence
+
 
 def replace_text(path: Path, text: str) -> None:
     """Replaces a file that everybody may read. Its readers must ignore spaces at the end. Raises OSError.
@@ -19,7 +21,7 @@ def replace_text(path: Path, text: str) -> None:
     except OSError as error:
         with contextlib.suppress(OSError):
             temporary.unlink()
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not presence.exists(path):
             raise
         with open(path, "r+b") as file:
             file.write(text.encode().ljust(os.fstat(file.fileno()).st_size))

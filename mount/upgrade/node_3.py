@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from fs import presence
 from fs.metadata.database import FIRST_COOKIE, Index
 from fs.types import ROOT_INO, ROOT_NUMBER, Attr, InodeNumber
 from mount.upgrade.cluster import convert_cluster, read_cluster, read_old_history
@@ -196,7 +197,12 @@ class _NodeIndex:
     def _with_contents(self, attr: Attr, record: Record) -> Attr:
         """Marks a file as cached if its backing file has the version of *record*."""
         old, backing = self._old_attr(record.ino), self._data / str(attr.ino)
-        if old is None or not old.cached or not stat.S_ISREG(old.mode) or not backing.exists():
+        if (
+            old is None
+            or not old.cached
+            or not stat.S_ISREG(old.mode)
+            or not presence.exists(backing)
+        ):
             return attr
         if self._one("SELECT 1 FROM old.overwritten WHERE ino=?", attr.ino):
             return attr  # open here when another node closed a later version

@@ -31,6 +31,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
+from fs import presence
 from fs.cache.local_disk.disk import SUFFIX, Disk
 from fs.errors import FsError
 from fs.storage.base import HIDDEN
@@ -70,7 +71,7 @@ def _write_record(key: str, name: str, directory_fd: int) -> None:
 
 
 def _read_record(path: Path) -> str:
-    return os.readlink(path) if path.is_symlink() else os.fsdecode(path.read_bytes())
+    return os.readlink(path) if presence.is_symlink(path) else os.fsdecode(path.read_bytes())
 
 
 def _keep_only_closed(directory: Path, *, keeps_open: bool) -> int:
@@ -87,7 +88,7 @@ def _keep_only_closed(directory: Path, *, keeps_open: bool) -> int:
             link = directory.joinpath(UNSAVED, *names)
             with contextlib.suppress(OSError):  # the record still has the path
                 link.parent.mkdir(parents=True, exist_ok=True)
-                if link.exists() and link.stat().st_mtime_ns < file.stat().st_mtime_ns:
+                if presence.exists(link) and link.stat().st_mtime_ns < file.stat().st_mtime_ns:
                     link.unlink()  # an older version of that name
                 link.hardlink_to(file)
     return sum(file.lstat().st_size for file in directory.glob(f"*{SUFFIX}"))

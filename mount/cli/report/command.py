@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.cli.report import figures
 from mount.console.output import (
@@ -112,6 +113,6 @@ def _read_store(path: str) -> _Source | None:
             return None
         return runs, ".", lambda inside: os.path.join(real, inside)
     answer = describe_store(store, real)
-    if not answer.runs and not real.is_dir():
+    if not answer.runs and not presence.is_dir(real):
         raise CkptfsError(f"{path}: no such directory; name the one in which the job saves")
     return answer, str(real.relative_to(store)), lambda inside: os.path.join(store, inside)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.daemon.bootstrap import certificates, own_address, plan, recovery
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
@@ -94,7 +95,7 @@ def ask_agent(state: StateDir) -> None:
     state.recovery_request.touch()
     deadline_s = time.monotonic() + 2 * recovery.RECOVERY_S
     try:
-        while state.recovery_request.exists() and time.monotonic() < deadline_s:
+        while presence.exists(state.recovery_request) and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
     finally:
         state.recovery_request.unlink(missing_ok=True)

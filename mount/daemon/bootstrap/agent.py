@@ -24,6 +24,7 @@ from typing import Any
 
 import trio
 
+from fs import presence
 from fs.errors import STORE_LOST, CkptfsError, CodedError
 from fs.safety_times import HEALING_S
 from fs.storage.boards import Board
@@ -273,7 +274,7 @@ class Agent:
 
     async def _start_etcd(self) -> None:
         self._etcd.limit_log()
-        if self._state.recovery_request.exists():
+        if presence.exists(self._state.recovery_request):
             try:
                 await succession.recover_on_request(self._state, self._etcd)
             finally:
@@ -336,9 +337,9 @@ class Agent:
         """Writes the first token for `ckptfs mount --foreground`, which has become the supervisor, and names it."""
         path = self._arguments["settings"].get("token_file")
         has_new_token = self._state.config().first_token is not None and (
-            self._state.new_token.exists() or self._state.token.exists()
+            presence.exists(self._state.new_token) or presence.exists(self._state.token)
         )
-        while path and self._state.new_token.exists():
+        while path and presence.exists(self._state.new_token):
             try:
                 if self._is_mounted():
                     self._state.deliver_token(Path(path))

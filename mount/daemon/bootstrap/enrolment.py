@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import trio
 from msgspec.structs import replace
 
+from fs import presence
 from fs.errors import STORE_OWNED, CkptfsError, CodedError
 from fs.storage.base import ObjectStore
 from fs.storage.owner import ClusterAddress
@@ -122,13 +123,13 @@ class Enrolment(NamedTuple):
         is_owned = isinstance(error, CodedError) and error.code == STORE_OWNED
         if is_new and is_owned and self.given.new_cluster:
             text += JOIN_ADVICE
-        return text if log.exists() else text.replace(f"; see {log}", "")
+        return text if presence.exists(log) else text.replace(f"; see {log}", "")
 
     def describe(self) -> dict[str, Any]:
         """Returns the keys that `ckptfs mount --json` adds for an enrolled node."""
         config, token_file = self.state.config(), self.token_file or self.state.token
         has_token = self.given.new_cluster and (
-            token_file.exists() or self.state.new_token.exists()
+            presence.exists(token_file) or presence.exists(self.state.new_token)
         )
         return {
             "node": config.node,
@@ -338,7 +339,7 @@ class Enrolment(NamedTuple):
         trio.run(self._refresh, target, state.config())
 
     def _has_other_authority(self) -> bool:
-        if self.token_file is None or not self.token_file.exists():
+        if self.token_file is None or not presence.exists(self.token_file):
             return False
         return self._token().authority != self.state.authority()
 

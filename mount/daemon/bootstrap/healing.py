@@ -17,6 +17,7 @@ from contextlib import AbstractAsyncContextManager
 import msgspec
 import trio
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.safety_times import LOOK_S, RENEW_S
 from fs.storage.base import OWNER_KEY, ObjectStore, StoreError
@@ -87,7 +88,7 @@ class Healer:
     def lag_s(self) -> float | None:
         """Returns for how long this node's copy of the database has been cut off; None if it could not take over."""
         is_voter = self._state.is_voter()
-        if not (is_voter or self._spare.revision) or not (self._state.tls / CA_KEY).exists():
+        if not (is_voter or self._spare.revision) or not presence.exists(self._state.tls / CA_KEY):
             return None
         lag_s = min(UNKNOWN_LAG_S, time.monotonic() - self._roster.answered_s)
         return lag_s if is_voter else lag_s + SPARE_LAG_S

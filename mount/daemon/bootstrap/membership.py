@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 import trio
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.daemon.bootstrap import plan, protocol
 from mount.daemon.bootstrap.databases import Comparison
@@ -114,7 +115,7 @@ class OwnMembership:
             if not own.has_lease or own.node_id != self._state.node_id():
                 await self._announce(own)
             return own.has_lease
-        if self._state.etcd_data.exists():
+        if presence.exists(self._state.etcd_data):
             log.info("this node is no longer a member of etcd; deleting its copy of the database")
             await self._etcd.stop(0)
             self._state.erase_etcd_data()
@@ -278,7 +279,7 @@ class OwnMembership:
 
 async def fetch_authority_key(state: StateDir, members: list[Address]) -> None:
     """Gets the key of the authority, unless this node has it. Raises CkptfsError."""
-    if not (state.tls / CA_KEY).exists():
+    if not presence.exists(state.tls / CA_KEY):
         context = TlsContexts(state.tls).client
         grant = await protocol.ask_any(members, context, protocol.AskAuthorityKey())
         write_private(state.tls / CA_KEY, grant.pem)

@@ -20,6 +20,7 @@ from typing import Any
 
 import trio
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.storage.boards import Board
 from fs.threads import run_in_thread
@@ -52,7 +53,9 @@ MAX_CONNECTIONS, MAX_PER_ADDRESS = 256, 16
 def authority_of(state: StateDir) -> Authority | None:
     """Returns the cluster's authority, if this node has its key."""
     key = state.tls / CA_KEY
-    return Authority((state.tls / CA).read_text(), key.read_text()) if key.exists() else None
+    return (
+        Authority((state.tls / CA).read_text(), key.read_text()) if presence.exists(key) else None
+    )
 
 
 def certify_host(state: StateDir, host: str) -> None:

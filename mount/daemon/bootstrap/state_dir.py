@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.storage.owner import Generation
 from mount.config.settings import JOIN_PORT
@@ -161,7 +162,7 @@ class StateDir:
 
     def is_enrolled(self) -> bool:
         """Returns whether it belongs to a node of a cluster."""
-        return self._config.exists()
+        return presence.exists(self._config)
 
     def config(self) -> NodeConfig:
         """Reads node.json. Raises CkptfsError."""
@@ -208,7 +209,7 @@ class StateDir:
         return is_member and config.address.endpoint in read_endpoints(self.tls)
 
     def has_etcd_data(self) -> bool:
-        return (self.etcd_data / "member/wal").is_dir()
+        return presence.is_dir(self.etcd_data / "member/wal")
 
     def has_etcd_snapshot(self) -> bool:
         """Returns whether etcd has a snapshot, and has made the database of a received one its own."""
@@ -235,7 +236,7 @@ class StateDir:
 
 def write_private(path: Path, text: str, *, dry_run: bool = False) -> None:
     """Replaces a file that only its owner may read. *dry_run*: only check that this works. Raises CkptfsError."""
-    if path.exists() and not path.is_file():
+    if presence.exists(path) and not presence.is_file(path):
         raise CkptfsError(f"cannot write {path}: not a regular file; choose another path")
     try:
         fd, temporary = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
@@ -257,7 +258,7 @@ def write_private(path: Path, text: str, *, dry_run: bool = False) -> None:
 
 def _remove(paths: Iterable[Path]) -> None:
     for path in paths:
-        if path.is_dir():
+        if presence.is_dir(path):
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)

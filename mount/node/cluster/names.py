@@ -7,6 +7,7 @@ from pathlib import Path
 
 import trio
 
+from fs import presence
 from fs.metadata.object_table import StoredObject
 from fs.policy.grouping import Grouping
 from fs.posix.vfs import Vfs
@@ -148,7 +149,7 @@ class ClusterNames:
 
 def runs_etcd(settings: Settings) -> bool:
     """Returns whether the members of etcd are nodes of the cluster."""
-    return bool(settings.tls) and Path(settings.tls, ENDPOINTS).exists()
+    return bool(settings.tls) and presence.exists(Path(settings.tls, ENDPOINTS))
 
 
 def _may_wait(core: Core, membership: Membership, waited_s: float) -> bool:

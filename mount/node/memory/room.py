@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from fs import presence
 from fs.cache.arena import FALLOC_FL_KEEP_SIZE, fallocate
 from fs.cache.room import Pool
 from fs.metadata.database import Index
@@ -27,7 +28,7 @@ class Pools:
 
     def __init__(self, run_dir: Path, settings: Settings, *, has_tmpfs: bool) -> None:
         self._shared_path = None if has_tmpfs else run_dir
-        self._is_job = (run_dir / "job").exists()  # mount.run.node.job_mark
+        self._is_job = presence.exists(run_dir / "job")  # mount.run.node.job_mark
         self._gives_way = self._is_job or settings.size == DEFAULT_SIZE
         self._cgroups = memory.OwnCgroups()
 

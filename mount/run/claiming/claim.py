@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.safety_times import CLAIM_S, LOOK_S
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
@@ -301,7 +302,7 @@ class JobClaim:
         """Call it before the RAM of a job is freed. Does nothing while other nodes have the claim."""
         with contextlib.suppress(*_ERRORS):
             if (owner := read_owner(self.store)).released and not self._give_back():
-                if (self._run.path / OWNERS_FILE).exists():
+                if presence.exists(self._run.path / OWNERS_FILE):
                     # a node that has died earlier must not bring back files that the job has deleted since
                     self.succeed(_owner_id(self._run), f"{owner.id}-finished")
                 self._board.remove(CLAIM_NOTE)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.safety_times import BEAT_S, FRESH_S
 from fs.storage.base import HIDDEN
@@ -199,7 +200,7 @@ class JobEntry:
 
     def _decide(self, meeting: Meeting, free: set[str], why_bare: str) -> Turn:
         with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
-            if not self._board.path.exists():
+            if not presence.exists(self._board.path):
                 make_hidden(self._claim.store)
         notice, shown = WaitNotice(3 * BEAT_S), None
         failing = Stopwatch()

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fs import presence
 from fs.errors import STORE_CHANGED, STORE_OWNED, CkptfsError
 from fs.safety_times import CLAIM_S, LOOK_S
 from fs.storage.base import ObjectStore
@@ -183,7 +184,7 @@ class JobMount:
         self, options: Sequence[str], owner_id: str = "", look: Look | None = None
     ) -> dict[str, Any]:
         """Returns the result of `ckptfs mount --json`. Waits if another job has just claimed the store."""
-        if not self.path.exists():
+        if not presence.exists(self.path):
             self.path.mkdir(mode=0o700, parents=True)
             self._is_new_directory = True
         status, result = self._try(options, owner_id, look)
@@ -260,7 +261,7 @@ class JobMount:
 
     def is_deleted(self) -> bool:
         """Returns whether another program has deleted the files of the running mount."""
-        return not (self.run.has_data() and (self.run.path / "lock").exists())
+        return not (self.run.has_data() and presence.exists(self.run.path / "lock"))
 
     def close_deleted(self) -> None:
         """Unmounts without the run directory. The supervisor then exits. Raises CkptfsError, OSError."""

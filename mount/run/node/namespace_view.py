@@ -13,6 +13,7 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.system import mounts, namespaces, nvidia
 
@@ -85,7 +86,7 @@ class JobView:
     def prepare_task(self, mountpoint: Path, device: int, fds: dict[str, int]) -> None:
         """Like `prepare_command`, for the mount of another process. The task keeps its own container."""
         target = self.covered or mountpoint
-        if target.exists() and target.stat().st_dev == device:
+        if presence.exists(target) and target.stat().st_dev == device:
             return
         if "mount" not in fds:
             raise CkptfsError("tasks cannot share it here without open_tree(2) of Linux 5.2")

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
 from mount.lifecycle import MountBusy
@@ -99,7 +100,7 @@ def state_directory(run: RunDir) -> Path:
 def has_etcd_data(run: RunDir) -> bool:
     """Returns whether a node has a database of etcd, from which the next start could continue."""
     states = state_directory(run), run.path / EARLIER_STATE
-    return any((state / "etcd/member").exists() for state in states)
+    return any(presence.exists(state / "etcd/member") for state in states)
 
 
 @contextlib.contextmanager

@@ -7,6 +7,7 @@ import contextlib
 import os
 import shutil
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount import lifecycle
 from mount.config import active
@@ -40,7 +41,7 @@ def _has_directory() -> bool:
 
 def erase(run: RunDir) -> None:
     """Frees the memory of an unmounted job. Raises CkptfsError."""
-    if (run.path / "lock").exists():
+    if presence.exists(run.path / "lock"):
         remove_default_mountpoint(run)
         lifecycle.discard_arena(run)
     shutil.rmtree(state_directory(run), ignore_errors=True)

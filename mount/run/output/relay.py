@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Collection
 
+from fs import presence
 from fs.errors import CkptfsError
 from mount.cli.status import report_of
 from mount.console.output import say_error, say_warnings
@@ -113,7 +114,7 @@ class Relay:
 def _taken_by_others(run: RunDir, kinds: Collection[str]) -> set[str]:
     """Records in the job's etcd that this node prints some problems. Returns those that another node has recorded."""
     taken: set[str] = set()
-    if not state_directory(run).exists():
+    if not presence.exists(state_directory(run)):
         return taken  # no cluster
     import trio  # these are slow to import
 

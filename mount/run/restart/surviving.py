@@ -12,6 +12,7 @@ import contextlib
 import shutil
 import sqlite3
 
+from fs import presence
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
 from fs.metadata.store_identity import arena_id
@@ -42,7 +43,7 @@ def examine(
             cluster, owners = ClusterState(index), run.path / OWNERS_FILE
             if (identity := cluster.identity()) is None:
                 return (empty._replace(ram=Ram.LONE), {}) if arena_id(index) == last_id else stale
-            ids = owners.read_text().split() if owners.exists() else [identity.cluster_id]
+            ids = owners.read_text().split() if presence.exists(owners) else [identity.cluster_id]
             if last_id not in ids:
                 return stale
             addresses = {name: record.address for name, record in cluster.members().items()}

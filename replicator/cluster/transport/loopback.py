@@ -14,6 +14,7 @@ from pathlib import Path
 
 import trio
 
+from fs import presence
 from fs.errors import CkptfsError
 from replicator.cluster.transport.messages import ProtocolError
 
@@ -34,7 +35,7 @@ class LoopbackSecret:
     def from_file(cls, path: Path) -> LoopbackSecret:
         """Reads the secret from *path*, or creates it. Raises BadSecret."""
         try:
-            if not path.exists():
+            if not presence.exists(path):
                 _create(path)
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             with open(fd, "rb") as file:

@@ -11,6 +11,7 @@ import ssl
 from pathlib import Path
 from typing import Any
 
+from fs import presence
 from fs.errors import CkptfsError
 from replicator.cluster.transport.messages import ProtocolError
 
@@ -87,7 +88,7 @@ def etcd_context(directory: Path) -> ssl.SSLContext:
 def _load_context(protocol: int, directory: Path) -> ssl.SSLContext:
     try:
         for name in (CA, CERTIFICATE, KEY):
-            if not (directory / name).exists():
+            if not presence.exists(directory / name):
                 raise InvalidCertificates(
                     f"{directory / name} is missing: create {CA}, {CERTIFICATE} and {KEY} in {directory} with "
                     "`ckptfs certs`"

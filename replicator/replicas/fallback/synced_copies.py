@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from fs import presence
 from fs.errors import FsError
 from fs.posix.slices import copy_sparse
 from fs.storage.base import StoreError
@@ -191,7 +192,9 @@ class SyncedCopies:
         if start is None:
             return stack.enter_context(contextlib.closing(Draft(self._arena, self._space)))
         path = self._previous.path(start)
-        if not (path.is_symlink() or self._previous.is_shared(start)):  # a symlink: on the disk
+        if not (
+            presence.is_symlink(path) or self._previous.is_shared(start)
+        ):  # a symlink: on the disk
             own = Draft(self._arena, self._space, os.open(path, os.O_RDWR))
             stack.callback(own.close)
             if start.is_synced or is_only_open(own.fd):
