@@ -11,6 +11,8 @@ import struct
 from collections.abc import Callable
 from typing import NamedTuple
 
+from fs.fuse.exits import process_of
+
 PATH_BYTES, MAX_LINKS = 4096, 40
 # without a handler, these are ignored or stop the process
 _NOT_FATAL = sum(
@@ -156,9 +158,9 @@ def _leads_to(path: str, mountpoint: str) -> bool:
 
 
 def program_of(pid: int) -> tuple[int, bytes] | None:
-    """Returns the process group and the name of a thread; None if it is unknown."""
+    """Returns the process group and the name of a thread's process; None if it is unknown."""
     try:
-        with open(f"/proc/{pid}/comm", "rb") as file:
+        with open(f"/proc/{process_of(pid)}/comm", "rb") as file:  # Python names each thread
             return os.getpgid(pid), file.read()
     except OSError:
         return None
