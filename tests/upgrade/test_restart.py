@@ -56,7 +56,6 @@ def test_failed_restart_leaves_the_old_version_serving(site, tmp_path):
     code = tmp_path / "code"
     site.command = copy_checkout(code)
     mount = site.mount("a")
-    mount.prefix = ()
     defects = [
         ("fs/metadata/database.py", r"(SCHEMA_VERSION = \d+)", r"\1 + 1", "index format"),
         ("mount/system/shared_state.py", r"(SHARED_FORMAT = \d+)", r"\1 + 1", "shared state"),
