@@ -43,9 +43,11 @@ if ! "$daemon_venv/bin/ckptfs" --version >/dev/null 2>&1; then
     make_venv "$python" "$daemon_venv"
     "$daemon_venv/bin/pip" install -q -e "$repo"
 fi
-# The user's own environment with torch is kept, whichever Python it has.
-if ! "$train_venv/bin/python" -c 'import torch' 2>/dev/null ||
-    { [[ -z ${QUICKSTART_TRAIN_VENV:-} ]] && ! is_python "$train_venv/bin/python" '>='; }; then
+# The user's own environment is never made anew: a job can run on any Python.
+if [[ -n ${QUICKSTART_TRAIN_VENV:-} && -e $train_venv/bin/python ]]; then
+    "$train_venv/bin/python" -c 'import torch' 2>/dev/null ||
+        die "QUICKSTART_TRAIN_VENV: $train_venv cannot import torch; install it there, or name a new directory"
+elif ! { is_python "$train_venv/bin/python" '>=' && "$train_venv/bin/python" -c 'import torch' 2>/dev/null; }; then
     choose_python
     ((${#packages[@]} == 0)) || install_packages "${packages[@]}"
     say "installing $torch into $train_venv"

@@ -9,11 +9,15 @@ is_python() {
     "$1" -IS -c "import sys; sys.exit(not sys.version_info[:2] $2 (${python_version/./, }))" 2>/dev/null
 }
 
-# find_python OPERATOR COMMAND...: prints the first Python whose version fits, or fails.
+# find_python OPERATOR COMMAND...: prints the path of the first Python whose version fits, or fails.
+# It also asks outside of the repository, because in there pyenv offers only the version of .python-version.
 find_python() {
-    local candidate
+    local candidate directory path
     for candidate in "${@:2}"; do
-        if is_python "$candidate" "$1"; then echo "$candidate" && return; fi
+        for directory in . /; do
+            path=$(cd $directory && "$candidate" -c 'import sys; print(sys.executable)' 2>/dev/null) || continue
+            if is_python "$path" "$1"; then echo "$path" && return; fi
+        done
     done
     return 1
 }

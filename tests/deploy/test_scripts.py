@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from venv import EnvBuilder
 
 import pytest
 
@@ -20,7 +21,7 @@ VARIABLES = {"tests/run.sh": "CKPTFS_TEST_VENV", "examples/quickstart.sh": "QUIC
 each_script = pytest.mark.parametrize("script", VARIABLES)
 
 
-def run(script, base, **pythons):
+def run(script, base, variables=None, **pythons):
     """Runs a script until pip finds no package. apt installs nothing, and notes its calls."""
     (programs := base / "bin").mkdir()
     for name in TOOLS:
@@ -32,8 +33,10 @@ def run(script, base, **pythons):
     (programs / "apt-get").write_text(f"#!/bin/sh\necho >> {base}/installed\n")
     (programs / "apt-get").chmod(0o755)
     env = {"PATH": programs, VARIABLES[script]: base / "environment"}
-    env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1"}
-    done = subprocess.run([REPO_ROOT / script], env=env, capture_output=True, text=True)
+    env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1"} | (variables or {})
+    done = subprocess.run(
+        [REPO_ROOT / script], env=env, cwd=REPO_ROOT, capture_output=True, text=True
+    )
     assert done.returncode == 1
     return done.stderr
 
@@ -70,3 +73,22 @@ def test_directory_that_is_no_environment_is_kept(script, tmp_path):
     notes.write_text("mine")
     assert "is no virtual environment" in run(script, tmp_path, python3=sys._base_executable)
     assert notes.read_text() == "mine"
+
+
+def test_quickstart_finds_the_python_that_pyenv_hides(tmp_path):
+    (shim := tmp_path / "shim").write_text(
+        f'#!/bin/sh\n[ ! -e .python-version ] && exec {sys._base_executable} "$@"\n'
+    )
+    shim.chmod(0o755)
+    (tmp_path / "environment/notes").mkdir(parents=True)  # ends the script after its choice
+    assert "is no virtual environment" in run("examples/quickstart.sh", tmp_path, python3=shim)
+
+
+def test_quickstart_keeps_the_environment_of_the_user(tmp_path):
+    EnvBuilder(symlinks=True).create(own := tmp_path / "own")
+    (own / "notes").write_text("mine")
+    variables = {"QUICKSTART_DAEMON_VENV": sys.prefix, "QUICKSTART_TRAIN_VENV": own}
+    (line,) = run(
+        "examples/quickstart.sh", tmp_path, variables, python3=sys.executable
+    ).splitlines()
+    assert "cannot import torch" in line and (own / "notes").read_text() == "mine"
