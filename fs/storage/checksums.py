@@ -16,7 +16,6 @@ import mmap
 import os
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 
 import xxhash
@@ -166,6 +165,8 @@ def hash_file(
     if len(starts) < 2:
         found = [hash_step(0)]
     else:
+        from concurrent.futures import ThreadPoolExecutor  # slow to import
+
         try:
             with ThreadPoolExecutor(hash_threads()) as threads:
                 found = list(threads.map(hash_step, starts))

@@ -15,8 +15,6 @@ import binascii
 import contextlib
 import stat
 from collections.abc import Mapping
-from email.errors import HeaderParseError
-from email.header import decode_header
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
@@ -134,6 +132,9 @@ def _foreign_kind(meta: Mapping[str, str]) -> str | None:
 
 def _geesefs_target(text: str) -> bytes:
     """Decodes a header that may have bytes beyond ASCII. Amazon S3 returns those in the encoding of RFC 2047."""
+    from email.errors import HeaderParseError  # slow to import
+    from email.header import decode_header
+
     with contextlib.suppress(HeaderParseError, UnicodeError):
         if text.startswith("=?"):
             # S3 has read each byte of the request as one character

@@ -10,7 +10,6 @@ import ctypes
 import errno
 import os
 import pwd
-import shutil
 import stat
 from pathlib import Path
 from typing import NamedTuple
@@ -78,6 +77,8 @@ def may_mount(proc: Path = Path("/proc")) -> bool:
 
 def why_no_mount() -> str:
     """Returns why this process can mount neither itself nor through fusermount3; "" if it can."""
+    import shutil  # slow to import
+
     if may_mount():
         return ""
     if os.getuid() == 0:
