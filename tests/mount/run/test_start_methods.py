@@ -16,6 +16,19 @@ from tests.support.waiting import PROGRAM_S
 pytestmark = pytest.mark.mount
 METHODS, LANES = ("fork", "forkserver"), ("passthrough", "direct", "plain")
 LAYOUTS = "pool", "one by one", "with the trainer", "state"
+# as the end of a `with Pool()` does
+TERMINATING = """import multiprocessing, pathlib, time
+def save():
+    for step in range(3):
+        pathlib.Path(f"step_{step}.pt").write_bytes(bytes(2 << 20))
+    done.set()
+    time.sleep(600)
+multiprocessing.set_start_method("fork")
+done = multiprocessing.Event()
+(worker := multiprocessing.Process(target=save)).start()
+done.wait()
+worker.terminate()
+worker.join()"""
 
 
 def run_job(account, lane, script):
@@ -67,3 +80,25 @@ def test_killed_data_loader_takes_no_async_save_along(account, method, lane):
     output = run_job(account, lane, f"! {train} save; {train} load")
     assert "loaded: step_3 [84.0] 8" in output and "undone" not in output, output
     assert (account.store / "run/step_3/.metadata").exists()
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="a resumed trainer's small state is in no save of its workers",
+)
+@pytest.mark.parametrize("method", METHODS)
+def test_state_of_a_resumed_trainer_goes_back_too(account, method):
+    train = f"python3 $SOURCE/tests/support/workloads/saving_workers.py {method} state"
+    output = run_job(account, "direct", f"{train} 2; ! {train} 4 trainer; {train} 0")
+    assert re.findall("loaded:.*", output)[-1] == "loaded: 3 3", output
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="each death of a saver counts")
+def test_worker_that_its_trainer_terminates_is_no_failure(account):
+    output = run_job(
+        account, "direct", f"python3 -c '{TERMINATING}'; ckptfs wait .; ckptfs report ."
+    )
+    assert "SIGTERM" not in output
