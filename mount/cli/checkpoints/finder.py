@@ -14,6 +14,7 @@ import itertools
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import (
@@ -313,8 +314,6 @@ class Directory:
 
     def list_all(self) -> None:
         """Lists the directories of all checkpoints. That is faster than one by one, when each is needed."""
-        from concurrent.futures import ThreadPoolExecutor  # slow to import
-
         members = (each for one in self._candidates if one.names for each in one.members.items())
         waiting = [path for path, entry in members if entry.kind == "directory"]
         pool = ThreadPoolExecutor(LISTERS)
