@@ -14,6 +14,7 @@ from mount.system.run_dir import RunDir
 MIB = 1 << 20
 DATA = random.Random(1).randbytes(8 * MIB)
 NEW, NEW_READABLE = (mode | os.O_CREAT | os.O_TRUNC for mode in (os.O_WRONLY, os.O_RDWR))
+RWF_APPEND = 0x10  # not every build of Python has it
 EAGER = ("-DLARGE=1",)
 BUILDS = {"direct": (), "eager": EAGER}
 PREBUILT_VARIABLE = (
@@ -67,7 +68,7 @@ class Calls:
         return self.call("writev", fd, _vector(parts), len(parts))
 
     def append(self, fd, data):
-        return self.call("pwritev2", fd, _vector([data]), 1, 0, os.RWF_APPEND)
+        return self.call("pwritev2", fd, _vector([data]), 1, 0, RWF_APPEND)
 
     def read(self, fd, size):
         buffer = ctypes.create_string_buffer(size)
