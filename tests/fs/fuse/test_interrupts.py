@@ -30,6 +30,7 @@ resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 for number in {list(map(int, HANDLED))}:
     signal.signal(number, lambda *_: None)
 signal.signal(signal.SIGINT, signal.default_int_handler)
+sys.tracebacklimit = 0
 os.mkdir(sys.argv[1])
 os.chdir(sys.argv[1])
 with open("file", "wb", 0) as file:
@@ -130,6 +131,20 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
                 wait_until(partial(try_lock, name, file), "the end of a dead process's lock")
     job.finish()
     assert {(site.store / f"{name}-0/file").read_bytes() for name in CALLS} == {b"data"}
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    raises=subprocess.TimeoutExpired,
+    reason="for a traceback, Python looks for <unknown> in the working directory, and that call waits too",
+)
+def test_one_ctrl_c_ends_a_program_that_prints_a_traceback(job):
+    program = job.program("traceback")
+    with job.paused_etcd():
+        begin(program, "del sys.tracebacklimit; os.stat('file')")
+        job.until_calls_wait()
+        program.send_signal(signal.SIGINT)
+        program.wait(30)
 
 
 def try_lock(name, file):
