@@ -6,7 +6,7 @@ goes on.
 
 Invariants:
 - As on a hard mount of NFS, a signal with a handler fails no call. Programs do not repeat stat(2) or close(2).
-  The exceptions are Ctrl-C in a job, and the write of a process in another PID namespace.
+  The exceptions are Ctrl-C, and the write of a process in another PID namespace.
 - The kernel unlocks its inodes at the answer. So a request that it would have kept behind an abandoned operation is
   *deferred* here: a truncation of a killed process never follows the writes of the next one.
 - A process that exits with status 0 waits for its closes, since other nodes may rely on its end.
@@ -71,11 +71,8 @@ class Interrupts:
         cancel: Callable[[int, tuple[int, ...]], None],
         refuse: Callable[[int], None],
         resume: Callable[[bytes, bool], None],
-        *,
-        is_job: bool,
     ) -> None:
         self._cancel, self._refuse, self._resume = cancel, refuse, resume
-        self._is_job = is_job
         self._waiting: dict[int, _WaitingCall] = {}
         self.abandoned: dict[int, _WaitingCall] = {}
         self.deferred: dict[int, tuple[bytes, bool]] = {}
@@ -88,6 +85,14 @@ class Interrupts:
 
     def knows(self, unique: int) -> bool:
         return unique in self._waiting or unique in self.abandoned
+
+    def waiting_s(self) -> dict[int, float]:
+        """Returns for how long each thread has waited for an answer."""
+        calls = (call for call in self._waiting.values() if call.opcode != protocol.RELEASE)
+        now_s = trio.current_time()
+        return {
+            one.thread: now_s - one.seen_s for one in calls if one.thread and one.seen_s < now_s
+        }
 
     def defer(self, unique: int, request: memoryview, *, resent: bool) -> bool:
         """Returns whether a request must wait for an abandoned one, and keeps it if so."""
@@ -143,8 +148,6 @@ class Interrupts:
             return False
         if is_dying(call.thread):
             return True
-        if not self._is_job:
-            return False  # its calls have deadlines
         if (status := status_while_exiting(call.thread)) is not None:
             return status != 0
         # a program may repeat an append, of which a part is written

@@ -218,6 +218,8 @@ async def _sweep(node: Node, run_dir: Path) -> None:
     while True:
         await trio.sleep(SWEEP_PERIOD_S)
         vfs.sweep()
+        if node.cluster is not None:
+            node.cluster.health.log_waiting()
         changes = 0 if node.uploads is None else node.uploads.differences.count()
         period_s = GC_PERIOD_S if changes < MANY_CHANGES else GC_LONG_PERIOD_S
         if time.monotonic() > collected_s + period_s:

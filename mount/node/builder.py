@@ -32,8 +32,7 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> N
     if node.uploads is not None:
         cycles.expects_room.bind(partial(expects_room, node.core, node.uploads, node.coordinator))
     if node.cluster is not None:
-        may_wait = node.cluster.names.metadata.transactions.may_wait
-        cycles.may_wait.bind(lambda: may_wait is None or may_wait(0.0))
+        cycles.may_wait.bind(partial(node.cluster.names.metadata.hard_mount.may_wait, 0.0))
     cycles.require_closed()
     return node
 

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from mount.protocol.requests import Request
     from replicator.cluster.membership import LocalNode
     from replicator.cluster.names.inode_writer import HolderChooser
-    from replicator.cluster.names.offline.etcd_access import PeerListings
     from replicator.cluster.names.unlisted import ImportNames
     from replicator.cluster.transport.messages import RunCommand
     from replicator.replicas.locations import ReplicaLocations
@@ -65,7 +64,6 @@ class Cycles:
         self.local_node: Forward[LocalNode] = Forward()
         # Replication uses the namespace. That needs holders for new files, and names from peers without etcd.
         self.holders: Forward[HolderChooser] = Forward()
-        self.peer_listings: Forward[PeerListings] = Forward()
         # The coordinator uses the cluster. The peer server passes it the commands of other nodes.
         self.answer_peer: Forward[Callable[[RunCommand], Awaitable[bytes | None]]] = Forward()
         # The coordinator uses the cluster. Lost files ask it whether the keeper has recovered their directory.

@@ -1,7 +1,7 @@
 """The keeper, as each node sees it: its notes, the open writers, and the waits for its recoveries.
 
-Invariant: nothing waits for a keeper that cannot be reached for longer than its own time limit. In a job, that limit
-begins anew after a pause of etcd, a node or the store.
+Invariant: nothing waits for a keeper that cannot be reached for longer than its own time limit. That limit begins
+anew after an outage of etcd, and in a job also after a pause of a node or the store.
 """
 
 import contextlib
@@ -18,11 +18,9 @@ from fs.checkpoints.aside import is_aside
 from fs.checkpoints.kinds import LOG, OF_SAVE, kind_of
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
-from fs.errors import FsError
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.paths import directory_of
-from fs.safety_times import DEAD_AFTER_S, HEALING_S, RENEWALS_PER_LEASE
-from fs.threads import in_slices
+from fs.safety_times import DEAD_AFTER_S
 from mount.node.cluster.resting import RestingSeries
 from mount.node.coordinator import POLL_S, Coordinator, poll_s
 from mount.node.core import Core
@@ -31,7 +29,6 @@ from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import AcceptRequest, LookRequest, RecoveredRequest, Request
 from replicator.cluster.etcd import REQUEST_S, EtcdError
-from replicator.saves.evidence.listing import is_pointer
 from replicator.saves.keeper import Keeper
 
 if TYPE_CHECKING:
@@ -217,44 +214,39 @@ class Keeping:
             return
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
+        metadata, began_s = cluster.names.metadata, trio.current_time()
+        while True:
+            with contextlib.suppress(EtcdError):  # the call gets the error by itself
+                await metadata.hard_mount.until_online(began_s)
+            # A recovery begins only after an outage, so earlier waits do not count.
+            if settled_ns := metadata.settled_ns:
+                waited_s = min(waited_s, (time.time_ns() - settled_ns) / 1e9)
+            await self._look_in_cluster(cluster, resting, directory, waited_s)
+            is_undisturbed = settled_ns == metadata.settled_ns and not cluster.names.lacks_etcd
+            if is_undisturbed or not metadata.hard_mount.may_wait(trio.current_time() - began_s):
+                return
+            await trio.sleep(POLL_S)
+
+    async def _look_in_cluster(
+        self, cluster: ClusterMember, resting: RestingSeries, directory: str, waited_s: float
+    ) -> None:
         since_s = trio.current_time()
         with trio.move_on_at(since_s + LOOK_S - waited_s):  # the keeper must hear of a death first
             while cluster.replicas.marks.withholds_endings and not cluster.catalog.is_offline:  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
-        if cluster.names.heals:
-            if not await self._has_etcd(cluster):
-                await self._await_healing(cluster, directory, waited_s)
-            # The recovery begins only after the healing, so earlier waits do not count.
-            waited_s = min(waited_s, (time.time_ns() - cluster.names.metadata.settled_ns) / 1e9)
         if waited_s >= LOOK_S - MARK_S:
             return
 
-        async def end_if_resting() -> None:
+        async def end_if_resting(scope: trio.CancelScope) -> None:
             if await resting.needs_no_keeper(directory):
-                nursery.cancel_scope.cancel()
+                scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(end_if_resting)
+            nursery.start_soon(end_if_resting, nursery.cancel_scope)
             await self._outlast_pauses(
                 partial(self._look_with_keeper, cluster, directory, waited_s, since_s)
             )
             nursery.cancel_scope.cancel()
-
-    async def _await_healing(self, cluster: ClusterMember, directory: str, waited_s: float) -> None:
-        """Delays a job that would resume here. Offline, each node has its own idea of the newest save."""
-        names, tree = cluster.names, self._core.tree
-        # the outage has begun between two renewals of the lease
-        outage_s = names.membership.outage_s - self._core.settings.lease_s / RENEWALS_PER_LEASE
-        outage_ns = tree.now_ns() - int(outage_s * 1e9)
-        until_s = max(self._outage_s + HEALING_S, trio.current_time() + LOOK_S - waited_s)
-        with trio.move_on_at(until_s), contextlib.suppress(FsError):
-            async for entry in in_slices(await tree.entries(directory)):
-                # other files can be those of a running job, in the directory of its current save
-                is_old = kind_of(entry.key) in OF_SAVE and entry.mtime_ns < outage_ns
-                if is_old or is_pointer(entry) or names.book.group_of(entry.key):
-                    while not await self._has_etcd(cluster):  # noqa: ASYNC110
-                        await trio.sleep(POLL_S)
-                    return
 
     async def _look_alone(self, directory: str) -> None:
         if (keeper := self._keeper) is None or is_aside(directory):

@@ -54,7 +54,7 @@ def copy_warnings(node: Node, run: str = "") -> list[str]:
         found += collision_warnings(node.core.index, partial(_may_see, node), run)
     if (cluster := node.cluster) is not None:
         found += cluster.health.warnings() + cluster.health.copy_errors()
-        found += cluster.health.waits()
+        found += cluster.health.waits() + cluster.health.waiting_processes()
         found += cluster.names.metadata.inodes.lost_lines.warnings(partial(_may_see, node), run)
     return [text for text in found if text]
 

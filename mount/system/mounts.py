@@ -137,7 +137,7 @@ def find_users(target: str) -> str:
     users = []
     for entry in os.listdir("/proc"):
         if entry.isdigit() and int(entry) != os.getpid() and _uses(entry, target):
-            users.append(_name_of(entry))
+            users.append(describe_process(entry))
     return ", ".join(users[:MAX_LISTED])
 
 
@@ -153,11 +153,11 @@ def find_other_namespaces(source: str) -> str:
             seen.add(namespace)
             mounts = parse_mounts(_read_table(f"/proc/{entry}/mounts"))
             if any((each.source, each.owner) == (source, os.getuid()) for each in mounts):
-                found.append(_name_of(entry))
+                found.append(describe_process(entry))
     return ", ".join(found[:MAX_LISTED])
 
 
-def _name_of(pid: str) -> str:
+def describe_process(pid: str) -> str:
     with contextlib.suppress(OSError):
         return f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()} (pid {pid})"
     return f"pid {pid}"

@@ -4,7 +4,7 @@ Invariants:
 - The names come from etcd, which other nodes may have changed since this node stopped. A backing file stays if it has
   the current version of its file.
 - Changes that this node made while etcd was unreachable become offline changes
-  (replicator.cluster.names.offline.settling).
+  (replicator.cluster.names.settling).
 - If etcd has lost data that this node has seen, nothing is converted: the lost files would count as deleted.
 """
 

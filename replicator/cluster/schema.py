@@ -18,7 +18,7 @@
     _era                      HistoryRecord: changes when lost data is restored (replicator.cluster.names.restoring)
     _fork/<name of an era>    the last revision of that history which this etcd has, after a cluster has healed itself
     _generation               Generation (fs.storage.owner) of a cluster that heals itself
-    _witness/<node>           shows a node that etcd has lost data (replicator.cluster.names.offline.witness)
+    _witness/<node>           shows a node that etcd has lost data (replicator.cluster.names.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
     _recall/<node>/           the log whose right another node has recalled last (replicator.cluster.names.recalls)

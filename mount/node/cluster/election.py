@@ -44,12 +44,6 @@ class Election:
         has_objects = self._leader is None or self._leader.is_here
         return self.is_keeper() and has_objects and self._metadata.followed_revision > 0
 
-    def other_nodes(self) -> list[str]:
-        """Returns the other live nodes, first the one that follows all names."""
-        publisher = "" if self._leader is None else self._leader.node
-        others = self._membership.members.keys() - {self._node}
-        return sorted(others, key=lambda name: (name != publisher, name))
-
     async def follow_names(self, leaving: trio.Event) -> None:
         """Follows all names on one node, which publishes them or can restore them if etcd loses them."""
         while True:

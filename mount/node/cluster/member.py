@@ -98,7 +98,7 @@ class ClusterMember:
         self.etcd_space = EtcdSpace(
             access.etcd, core.index, names.membership, may_compact=settings.compact_etcd
         )
-        self.health = NodeHealth(settings, access, names, self.etcd_space)
+        self.health = NodeHealth(settings, access, names, self.etcd_space, core.kernel)
         self.keeper_records = KeeperRecords(access.etcd, has_store=uploads is not None)
 
     def build_locks(self, vfs: Vfs) -> FileLocks:

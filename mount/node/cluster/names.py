@@ -11,7 +11,6 @@ from fs import presence
 from fs.metadata.object_table import StoredObject
 from fs.policy.grouping import Grouping
 from fs.posix.vfs import Vfs
-from fs.safety_times import HEALING_S
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import Settings, parse_address
 from mount.node.cache import Cache
@@ -26,8 +25,6 @@ from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.kept_versions import KeptVersions
-from replicator.cluster.names.peer_names import PeerNames
-from replicator.cluster.names.store_names import StoreNames
 from replicator.cluster.schema import NodeId, owner_name
 from replicator.cluster.transport.messages import VERSION, Hello
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey
@@ -100,10 +97,8 @@ class ClusterNames:
             import_names=cycles.import_names.stand_in(),
             read_timeout_s=settings.read_timeout_s,
             cache_s=settings.directory_cache_s,
-            peers=cycles.peer_listings.stand_in(),
             journal=core.own_files.journal,
-            may_wait=partial(_may_wait, core, self.membership) if resources.is_job else None,
-            healing_s=HEALING_S if self.heals else 0.0,
+            may_wait=partial(_may_wait, core, self.membership),
         )
 
         self.leader: Leader | None = None
@@ -121,11 +116,6 @@ class ClusterNames:
             )
             cycles.commits.bind(self.leader)
         self.election = Election(self.membership, self.metadata, self.leader, self.is_in_pair)
-        store_names = None if uploads is None else StoreNames(inodes, uploads.transfer.store)
-        self.peer_names = PeerNames(
-            self.metadata, self.peers, self.election.other_nodes, store_names
-        )
-        cycles.peer_listings.bind(self.peer_names)
 
     def is_in_pair(self) -> bool:
         """Returns whether the loss of one other node would leave this one offline, with nobody to ask.
@@ -136,15 +126,15 @@ class ClusterNames:
 
     @property
     def lacks_etcd(self) -> bool:
-        """Whether this node is offline, or its calls wait for etcd."""
+        """Whether the calls of this node wait for etcd."""
         is_silent = self.membership.joined.is_set() and not self.membership.is_reachable
-        return self.metadata.is_offline or (self._is_job and is_silent)
+        return self.metadata.is_offline or is_silent
 
     def is_held_up(self) -> bool:
-        """Returns whether a job waits for etcd or a node, so that its other time limits must not run."""
-        membership, may_wait = self.membership, self.metadata.transactions.may_wait
+        """Returns whether calls wait for etcd or a node, so that its other time limits must not run."""
+        membership, may_wait = self.membership, self.metadata.hard_mount.may_wait
         silent_s = max([membership.outage_s, *membership.silent_s().values()])
-        return may_wait is not None and silent_s > 0 and may_wait(silent_s)
+        return silent_s > 0 and may_wait(silent_s)
 
 
 def runs_etcd(settings: Settings) -> bool:
@@ -153,7 +143,10 @@ def runs_etcd(settings: Settings) -> bool:
 
 
 def _may_wait(core: Core, membership: Membership, waited_s: float) -> bool:
-    """Returns whether the call of a job waits on for etcd."""
+    """Returns whether a call waits on for etcd. Programs would take an error for a missing file."""
+    if not core.resources.is_job:
+        is_limited = "read_timeout_s" in core.resources.given
+        return not is_limited or waited_s < core.settings.read_timeout_s
     # A dead node stays a member only if the quorum has died with it. `ckptfs run` gets some time to recover that.
     since_s = trio.current_time() - core.settings.read_timeout_s
     if any(at_s < since_s for name, at_s in membership.lost.items() if name in membership.members):

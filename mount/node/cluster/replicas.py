@@ -137,8 +137,6 @@ class ClusterReplicas:
 
         async def on_question(question: messages.Question) -> object:
             match question:
-                case messages.NamesRequest():
-                    return names.peer_names.answer(question)
                 case messages.PreviousRequest():
                     snapshot = self.busy_files.offered(question.previous_of)
                     return snapshot or self.offers.answer(question)

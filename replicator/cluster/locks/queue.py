@@ -32,7 +32,6 @@ from fs.types import InodeNumber
 from replicator.cluster.etcd import EtcdError, Kv, Txn, TxnResult, Unavailable, below
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.hard_mount import until_answered
 from replicator.cluster.names.records import Found, Place, name_key
 from replicator.cluster.schema import decode, encode
 
@@ -204,7 +203,7 @@ class EtcdLockQueue:
 
     async def _lease(self) -> int:
         if not self._membership.lease:
-            await until_answered(self._transactions.may_wait, self._membership.refresh)
+            await self._transactions.hard_mount.until_answered(self._membership.refresh)
         return self._membership.lease
 
     async def _send(self, txn: Txn) -> TxnResult | None:
@@ -215,7 +214,7 @@ class EtcdLockQueue:
         except Unavailable:
             raise
         except EtcdError:
-            await until_answered(self._transactions.may_wait, self._membership.refresh)
+            await self._transactions.hard_mount.until_answered(self._membership.refresh)
             if self._membership.lease == lease:
                 raise
         return None

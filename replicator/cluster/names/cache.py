@@ -4,8 +4,8 @@ Invariants:
 - Only the keys `name` and `where` are kept. Names of a directory whose listing was read completely, and that have no
   row, do not exist. For any other name without a row nothing is known.
 - An older answer of etcd never replaces a newer one.
-- While etcd is unreachable, changes are made here. The table `before` keeps the value that a key had in etcd. There
-  is no other log: a file that was created and removed during an outage leaves nothing to send.
+- For a key that etcd lacks or has differently, as after a restore, the table `before` has etcd's value until the key
+  is sent (replicator.cluster.names.settling).
 - Files that this node stores (*arena* is one of their holders) are never dropped.
 """
 
@@ -95,7 +95,6 @@ class RecordCache:
         self._described: dict[bytes, int] = {}
         # while this node follows all names: a name without a row did not exist at this revision
         self.absent_at = 0
-        self._removed_ns: OrderedDict[bytes, int] = OrderedDict()
         # The revisions at which the inbox has reported deletions. The watch of names can be later.
         self._deleted_at: OrderedDict[InodeNumber, int] = OrderedDict()
         self._followed_revision = 0
@@ -161,15 +160,6 @@ class RecordCache:
     def has_inode(self, ino: InodeNumber) -> bool:
         """Returns whether any row has the record of an inode."""
         return bool(self._one("SELECT 1 FROM record WHERE ino=?", ino))
-
-    def as_in_etcd(self, head: bytes, limit: int) -> list[Found]:
-        """Returns the known keys that begin with *head*, the newest first, without the changes made here."""
-        query = (
-            "SELECT key,CASE WHEN b.key IS NULL THEN r.value ELSE b.value END AS known,revision,max(as_of,revision)"
-            " FROM record r LEFT JOIN before b USING(key) WHERE key>=? AND key<? AND known IS NOT NULL"
-            " ORDER BY revision DESC LIMIT ?"
-        )
-        return list(map(Found._make, self._db.execute(query, (*below(head), limit))))
 
     def stored(self, after_ino: InodeNumber = NO_INODE, limit: int = -1) -> list[Record]:
         """Returns the files that this node stores or is to store, by inode."""
@@ -240,15 +230,6 @@ class RecordCache:
         found: int | None = self._one("SELECT revision FROM listed WHERE directory=?", directory)
         return found
 
-    def listed_ns(self, directory: InodeNumber) -> int | None:
-        """Returns when all names of a directory were read, or None."""
-        found: int | None = self._one("SELECT at_ns FROM listed WHERE directory=?", directory)
-        return found
-
-    def removed_ns(self, place: Place) -> int | None:
-        """Returns when this worker saw a name disappear; None: it did not, or many others have since."""
-        return self._removed_ns.get(name_key(place))
-
     def set_listed(self, directory: InodeNumber, revision: int) -> None:
         """Notes that all names of a directory are known as they were at a revision."""
         row = directory, revision, time.time_ns()
@@ -257,10 +238,9 @@ class RecordCache:
     def forget_listing(self, directory: InodeNumber) -> None:
         self._db.execute("DELETE FROM listed WHERE directory=?", (directory,))
 
-    def forget_listings(self, age_s: float = 0.0) -> None:
-        """Notes that other nodes may have changed any directory read over *age_s* ago."""
-        at_ns = time.time_ns() - int(age_s * 1e9)
-        self._db.execute("DELETE FROM listed WHERE at_ns<=?", (at_ns,))
+    def forget_listings(self) -> None:
+        """Notes that other nodes may have changed any directory."""
+        self._db.execute("DELETE FROM listed")
 
     # answers of etcd
 
@@ -277,7 +257,7 @@ class RecordCache:
             if row is None and as_of < self.absent_at and key.startswith(b"name/"):
                 continue
             if self.has_changed(key):
-                continue  # replicator.cluster.names.offline.settling decides
+                continue  # replicator.cluster.names.settling decides
             try:
                 decoded = _decode(key, value)
             except BadRecord as error:
@@ -292,8 +272,6 @@ class RecordCache:
     ) -> None:
         ino = _ino_of(decoded)
         self._keep_stored(key, ino)
-        if value is None:
-            self._note_removal(key)
         if ino and self._arena not in decoded.holders:
             # a node that resigns as a holder gets no note in its inbox, which would replace the old one
             query = "DELETE FROM record WHERE key=? AND revision<?"
@@ -312,13 +290,6 @@ class RecordCache:
                 self._updates,
             ),
         )
-
-    def _note_removal(self, key: bytes) -> None:
-        if key.startswith(b"name/") and self._one("SELECT ino FROM record WHERE key=?", key):
-            self._removed_ns[key] = time.time_ns()
-            self._removed_ns.move_to_end(key)
-            if len(self._removed_ns) > _MAX_REMOVED:
-                self._removed_ns.popitem(last=False)
 
     def _keep_stored(self, key: bytes, ino: InodeNumber | None) -> None:
         """Keeps the record of a file that this node stores although others have given its name to *ino*."""

@@ -33,7 +33,7 @@ class Close(NamedTuple):
     has_gaps: bool = False  # parts of it were not written
     is_fenced: bool = False  # opened under a lease that has ended
     is_syncing: bool = False
-    can_merge: bool = True  # etcd is reachable, and a program has the file open
+    can_merge: bool = True  # a program has the file open
     has_merge_failed: bool = False
 
 

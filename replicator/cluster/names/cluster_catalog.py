@@ -7,10 +7,8 @@ Invariants:
 """
 
 import errno
-import functools
 import stat
-from collections.abc import Awaitable, Callable
-from typing import Any, cast
+from collections.abc import Callable
 
 import trio
 
@@ -20,12 +18,12 @@ from fs.metadata.catalog import Inserted, LocalCatalog
 from fs.metadata.catalog import Place as LocalPlace
 from fs.types import RENAME_EXCHANGE, Attr, DirEntry, InodeNumber, Op
 from replicator.cluster.names.changes import Namespace
+from replicator.cluster.names.etcd_access import EtcdAccess
 from replicator.cluster.names.inode_writer import HolderChooser, InodeWriter, record_of
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listed_files import ListedFiles
 from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.name_reader import NameReader
-from replicator.cluster.names.offline.etcd_access import EtcdAccess, Outages, PeerListings
 from replicator.cluster.names.records import (
     Place,
     Record,
@@ -39,24 +37,6 @@ from replicator.cluster.names.unlisted import ImportNames, UnlistedDirectories
 from replicator.cluster.names.versions import next_version
 
 POLL_S = 0.05
-
-
-def _unless_executed[Change: Callable[..., Awaitable[Any]]](change: Change) -> Change:
-    """Decorates a change whose last argument is the request.
-
-    A resent request runs without etcd if that answers late. If it fails, its first execution may be the cause.
-    """
-
-    @functools.wraps(change)
-    async def checked(catalog: ClusterCatalog, *arguments: Any) -> Any:
-        try:
-            return await change(catalog, *arguments)
-        except FsError:
-            if not await catalog.turns_out_executed(arguments[-1]):
-                raise
-        return await change(catalog, *arguments)
-
-    return cast("Change", checked)
 
 
 class ClusterCatalog:
@@ -76,12 +56,10 @@ class ClusterCatalog:
         subscriptions: Subscriptions,
         calls: PendingCalls,
         *,
-        read_timeout_s: float,
         cache_s: float,
         has_lapsed: Callable[[float], bool],
         import_names: ImportNames,
-        outages: Outages,
-        peers: PeerListings | None = None,
+        why_replaced: Callable[[], str],
     ) -> None:
         self._transactions = transactions
         self._namespace = namespace
@@ -93,8 +71,8 @@ class ClusterCatalog:
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
 
-        self.access = access = EtcdAccess(transactions, inodes, read_timeout_s, peers, outages)
-        self.change, self.go_offline = access.change, access.go_offline
+        self.access = access = EtcdAccess(transactions, inodes, why_replaced)
+        self.change, self.go_offline = access.change, transactions.hard_mount.go_offline
 
         self.unchanged_s = rights.unchanged_s
         self.note_append, self.logs_with_rights = rights.note_append, rights.logs
@@ -107,7 +85,7 @@ class ClusterCatalog:
         self._unlisted = UnlistedDirectories(access, inodes.cache, import_names)
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
-        self.refresh_listing, self.valid_s = reader.refresh_listing, reader.valid_s
+        self.valid_s = reader.valid_s
         self.directory_to_change = reader.directory_to_change
 
         self._listed = listed = ListedFiles(access, reader, inodes, calls, cache_s)
@@ -138,11 +116,6 @@ class ClusterCatalog:
         while self.is_offline or not self._transactions.claimed.is_set():  # noqa: ASYNC110
             await trio.sleep(POLL_S)
 
-    def go_online(self) -> None:
-        """Uses etcd again after an outage."""
-        self.access.go_online()
-        self.reader.expire()
-
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
         was_unlisted = self.is_unlisted(parent)  # its import may end during the lookup
         found, is_early = await self._scans.look_up(parent, name, request)
@@ -156,12 +129,10 @@ class ClusterCatalog:
     async def recall_logs(self, attr: Attr) -> None:
         """Returns when etcd has all closed lines of the logs at or below an inode. Raises FsError EIO."""
         recalls, number = self._transactions.recalls, self._inodes.ino(attr.ino)
-        if not self.is_offline:
-            with self.access.noticing_outage():
-                if stat.S_ISDIR(attr.mode):
-                    await recalls.recall_below(number)
-                else:
-                    await self.reader.read_inode(number, recalls=True)
+        if stat.S_ISDIR(attr.mode):
+            await self.access.ask(recalls.recall_below, number)
+        else:
+            await self.access.ask(lambda: self.reader.read_inode(number, recalls=True))
 
     def is_unlisted(self, ino: int) -> bool:
         return self._cache.is_unlisted(self._inodes.ino(ino))
@@ -189,28 +160,19 @@ class ClusterCatalog:
         done = self._index.recorded_op(op.op_id)
         if done is not None:
             return InodeNumber(done)
-        with self.access.noticing_outage():
-            await self._transactions.require_claim()
-            ino = self._transactions.executed_ops.get(op.op_id)
-            if ino is None:
-                return None
-            await self.reader.read_inode(abs(ino))
-            with self._index.transaction():
-                self._index.record_op(op.op_id, ino)
-            self._transactions.executed_ops.pop(op.op_id, None)
-            return ino
-        return None
-
-    async def turns_out_executed(self, op: Op) -> bool:
-        """Returns whether an earlier worker has executed a request in etcd. Waits for etcd, for a limited time."""
-        if not op.resent or self._index.recorded_op(op.op_id) is not None:
-            return False
-        await self.access.wait_online()
-        return await self._executed(op) is not None
+        await self.access.ask(self._transactions.require_claim)
+        ino = self._transactions.executed_ops.get(op.op_id)
+        if ino is None:
+            return None
+        await self.access.ask(self.reader.read_inode, abs(ino))
+        with self._index.transaction():
+            self._index.record_op(op.op_id, ino)
+        self._transactions.executed_ops.pop(op.op_id, None)
+        return ino
 
     async def load_op_result(self, op: Op) -> None:
         """Finds out whether a request that is sent again was executed, and records that in the database."""
-        await self.turns_out_executed(op)
+        await self._executed(op)
 
     def _attr(self, ino: InodeNumber) -> Attr | None:
         return self._index.attr_by_number(ino)
@@ -261,7 +223,6 @@ class ClusterCatalog:
                 self._inodes.note_created(made.ino)
         return made
 
-    @_unless_executed
     async def make(
         self, parent: int, name: bytes, new: Attr, target: bytes | None, inserted: Inserted, op: Op
     ) -> Attr:
@@ -285,17 +246,12 @@ class ClusterCatalog:
         )
         writer = self._arena_number if stat.S_ISREG(new.mode) else 0
         record = replace(record_of(new, writer), target=target)
-        await self.access.change(
-            lambda view: self._namespace.make(view, place, record, now_ns),
-            op,
-            is_mkdir=record.is_dir,
-        )
+        await self.access.change(lambda view: self._namespace.make(view, place, record, now_ns), op)
         if record.is_dir:
             with self._index.transaction():
                 self._cache.set_listed(record.ino, 0)  # it was empty
         return self._present(record.ino)
 
-    @_unless_executed
     async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
         if (done := await self._executed(op)) is not None:
             return self._present(done)
@@ -318,7 +274,6 @@ class ClusterCatalog:
         )
         return self._present(number)
 
-    @_unless_executed
     async def unlink(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if (done := await self._executed(op)) is not None:
             return self._attr(done)
@@ -329,7 +284,6 @@ class ClusterCatalog:
             return removed
         return await self._remove(place, now_ns, op, is_dir=False)
 
-    @_unless_executed
     async def rmdir(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if (done := await self._executed(op)) is not None:
             await self._announce_again([(parent, name)], done)
@@ -354,7 +308,7 @@ class ClusterCatalog:
             return view, list(lost), dropped
 
         view, places, dropped = await self.access.change(decide, op)
-        if view.asked and view.answer != [] and not self.is_offline:
+        if view.asked and view.answer != []:
             with self._index.keeping_op(op.op_id):
                 await self._subscriptions.announce(places, view.asked, view.answer)
         return None if dropped is None else self._attr(dropped.ino)
@@ -363,8 +317,7 @@ class ClusterCatalog:
         """Tells other nodes of a change that an earlier worker has made. It may have died before it did."""
         places = [(self._inodes.ino(parent), name) for parent, name in names]
         moved = [record.ino for record in map(self._cache.name, places) if record is not None]
-        if not self.is_offline:
-            await self._subscriptions.announce(places, heads_of(places, [dropped, *moved]), None)
+        await self._subscriptions.announce(places, heads_of(places, [dropped, *moved]), None)
 
     def _require_no_hidden(self, place: Place) -> None:
         """Raises FsError ENOTEMPTY if a directory has files that only this node knows."""
@@ -372,7 +325,6 @@ class ClusterCatalog:
         if found is not None and self._inodes.has_unpublished_in(self._inodes.ino(found.ino)):
             raise FsError(errno.ENOTEMPTY)
 
-    @_unless_executed
     async def rename(
         self, source: LocalPlace, destination: LocalPlace, flags: int, now_ns: int, op: Op
     ) -> Attr | None:
@@ -401,7 +353,6 @@ class ClusterCatalog:
     async def set_contents(self, attr: Attr) -> None:
         await self._writer.set_attr(attr, yields=True)
 
-    @_unless_executed
     async def set_xattr(
         self, ino: int, name: bytes, value: bytes | None, now_ns: int, op: Op
     ) -> None:

@@ -1,6 +1,6 @@
 """Connects the parts of this folder: the namespace of a cluster as one node uses it.
 
-Invariant: `run` settles all changes that were made while etcd was unreachable before the catalog asks etcd again.
+Invariant: after an outage, calls continue only when `run` has made this node a member, and has restored lost names.
 """
 
 import contextlib
@@ -20,35 +20,40 @@ from fs.metadata.usage import is_preview
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_INO, ROOT_NUMBER, Fault, InodeNumber
 from fs.writers.journal import Journal
-from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, follow
+from replicator.cluster.etcd import (
+    RETRY_S,
+    Etcd,
+    EtcdError,
+    Kv,
+    OutOfSpace,
+    Txn,
+    Unavailable,
+    WentBack,
+    follow,
+)
 from replicator.cluster.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.cluster_catalog import ClusterCatalog
-from replicator.cluster.names.hard_mount import MayWait
+from replicator.cluster.names.hard_mount import HardMount, MayWait
 from replicator.cluster.names.inode_writer import HolderChooser
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
 from replicator.cluster.names.log_rights import LogRights
 from replicator.cluster.names.name_reader import CACHE_S
-from replicator.cluster.names.offline.etcd_access import Outages, PeerListings
-from replicator.cluster.names.offline.settling import Settler
-from replicator.cluster.names.offline.witness import read_note
 from replicator.cluster.names.records import ROOT_PLACE, Found, decode, name_key
+from replicator.cluster.names.settling import Settler
 from replicator.cluster.names.subscriptions import Subscriptions
 from replicator.cluster.names.transactions import Transactions
 from replicator.cluster.names.trimming import Trimmer
 from replicator.cluster.names.unlisted import ImportNames
+from replicator.cluster.names.witness import read_note
 from replicator.cluster.schema import BadRecord
 
 log = logging.getLogger("ckptfs.cluster")
 
 LEFT_S = 10.0
 FOLLOW_POLL_S = 0.02
-REFRESH_S = 60.0
-FIRST_REFRESH_S = 0.5
-UNUSED_S = 600.0  # directories that were not used for this long are not listed any more
-MAX_LISTED = 1000  # directories
 MAX_CHANGED_FILES = 500_000
 
 
@@ -101,10 +106,8 @@ class ClusterMetadata:
         import_names: ImportNames,
         read_timeout_s: float = 60.0,
         cache_s: float = CACHE_S,
-        peers: PeerListings | None = None,
         journal: Journal | None = None,
-        may_wait: MayWait = None,
-        healing_s: float = 0.0,
+        may_wait: MayWait = lambda waited_s: True,
     ) -> None:
         self.etcd = etcd
         self.me = me = inodes.me
@@ -113,9 +116,10 @@ class ClusterMetadata:
         self.open_files = inodes.open_files
         self.cache = inodes.cache
         self.inodes = inodes
+        self.hard_mount = HardMount(may_wait, is_offline=len(self.cache) > 0)
         self.transactions = Transactions(
-            etcd, me, membership, inodes.recover, fault, fresh=fresh,
-            read_timeout_s=read_timeout_s, journal=journal, may_wait=may_wait,
+            etcd, me, membership, self.hard_mount, inodes.recover, fault, fresh=fresh,
+            read_timeout_s=read_timeout_s, journal=journal,
         )  # fmt: skip
         self.rights = LogRights(
             self.transactions, inodes, membership, lambda: 0 if self.is_offline else self.settled_ns
@@ -126,9 +130,8 @@ class ClusterMetadata:
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
             self.transactions, self.namespace, inodes, local, holders, self.rights, self.subscriptions,
-            calls or PendingCalls(), read_timeout_s=read_timeout_s, cache_s=cache_s,
-            peers=peers, has_lapsed=membership.has_lapsed, import_names=import_names,
-            outages=Outages(healing_s, membership.why_replaced),
+            calls or PendingCalls(), cache_s=cache_s, has_lapsed=membership.has_lapsed,
+            import_names=import_names, why_replaced=membership.why_replaced,
         )  # fmt: skip
         self._listings = self.catalog.access.listings
         self.trimmer = Trimmer(inodes, self._listings, self.transactions, self)
@@ -180,45 +183,38 @@ class ClusterMetadata:
         rejoin: Callable[[], Awaitable[None]],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Detects outages of etcd, and settles changes after them. Started when the catalog can answer.
+        """Connects to etcd, also after each outage. Started when the catalog can answer.
 
         *rejoin* makes this node a member again. It is called first: others read the changed files from this node.
         """
+        hard_mount = self.hard_mount
+
+        async def read_root() -> None:
+            await self.catalog.refresh(ROOT_INO)
+            await self.catalog.open_directory(ROOT_INO)
+            if self.cache.remembered(ROOT_NUMBER) is None:
+                raise Unavailable("etcd has no root directory")
+
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._refresh_listings)
             nursery.start_soon(self.trimmer.run)
             nursery.start_soon(self.subscriptions.run)
-            if self.transactions.may_wait is not None:
-                nursery.start_soon(self._check_beside, restorer)
             is_started = is_settled = False
             while True:
                 if not is_started and self.cache.remembered(ROOT_NUMBER) is not None:
                     is_started = True
                     task_status.started()
-                if not is_settled or self.catalog.is_offline:
+                if not is_settled or hard_mount.is_offline or hard_mount.is_full:
                     is_settled = await self._reconnect(restorer, rejoin)
                     continue
                 try:
                     if not is_started:  # a node without tables answers nothing before etcd does
-                        await self.catalog.refresh(ROOT_INO)
-                        await self.catalog.open_directory(ROOT_INO)
-                        if self.cache.remembered(ROOT_NUMBER) is None:
-                            raise Unavailable("etcd has no root directory")
+                        await hard_mount.unless_offline(read_root)
                         continue
                     await self._until_disconnected()
-                    if not await restorer.is_intact():
-                        self.catalog.go_offline(WentBack())
+                    if not (hard_mount.failed.is_set() or await restorer.is_intact()):
+                        hard_mount.go_offline(WentBack())
                 except EtcdError as error:
-                    self.catalog.go_offline(error)
-
-    async def _check_beside(self, restorer: LossCheck) -> None:
-        """Lets requests continue after a pause of etcd that has caught `run` itself in a call."""
-        while True:
-            await self.etcd.check_needed.wait()
-            await trio.sleep(RETRY_S)
-            if self.etcd.check_needed.is_set() and self.transactions.claimed.is_set():
-                with contextlib.suppress(EtcdError):
-                    await restorer.is_intact()
+                    hard_mount.go_offline(error)
 
     async def _until_disconnected(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -227,7 +223,7 @@ class ClusterMetadata:
                 await event.wait()
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(wait, self.catalog.access.went_offline)
+            nursery.start_soon(wait, self.hard_mount.failed)
             nursery.start_soon(wait, self.etcd.check_needed)
 
     async def follow_names(self, task_status: trio.TaskStatus[None]) -> None:
@@ -324,42 +320,46 @@ class ClusterMetadata:
             root = result.found[0][0].value or b""
 
     async def _reconnect(self, restorer: LossCheck, rejoin: Callable[[], Awaitable[None]]) -> bool:
-        """Tries once to reach etcd and to settle the offline changes. Returns whether it has."""
-        self.settled_ns = 0
+        """Tries once to reach etcd, and to publish what it lacks. Returns whether it has."""
+        hard_mount, self.settled_ns = self.hard_mount, 0
         try:
-            await restorer.check()
-            await rejoin()
-            count = len(self.cache)
-            if self.catalog.is_offline or not self.transactions.claimed.is_set():
-                await self.settle()
-            if self.catalog.is_offline:  # nothing has changed since the cache was found empty
-                self.catalog.go_online()
-                log.warning("etcd is back; %d changes were settled", count)
-            await self._publish_leftovers()
+            with hard_mount.reconnecting():
+                await restorer.check()
+                await rejoin()
+                if len(self.cache) or hard_mount.is_full or not self.transactions.claimed.is_set():
+                    await self.settle()
+            hard_mount.is_full = False
+            self._go_online()
+            await hard_mount.unless_offline(self._publish_leftovers)
+            if hard_mount.failed.is_set():
+                return False
             self.settled_ns = time.time_ns()
-            await rejoin()
+            with hard_mount.reconnecting():
+                await rejoin()
         except (EtcdError, FsError) as error:
             if not isinstance(error, Unavailable):
-                log.error("cannot settle offline changes, will retry: %s", error)
-            self.catalog.go_offline(error)
+                log.error("cannot connect to etcd, will retry: %s", error)
+            hard_mount.go_offline(error)
+            if isinstance(error, OutOfSpace) and not len(self.cache):
+                self._go_online()
             await trio.sleep(RETRY_S)
             return False
         return True
 
-    async def settle(self) -> None:
-        """Settles all offline changes. Raises EtcdError, FsError.
+    def _go_online(self) -> None:
+        if self.is_offline:
+            log.warning("etcd is back")
+            self.catalog.reader.expire()
+        self.hard_mount.go_online()
 
-        Jobs go on while each run halves the changes that wait. Otherwise they would keep this node offline for ever,
-        so they pause for the last run.
+    async def settle(self) -> None:
+        """Sends the changes that only this node has: lost by etcd, or left by release 0.9.0 or an earlier one.
+
+        Raises EtcdError, FsError.
         """
         await self.transactions.claim()
-        while count := len(self.cache):
+        while len(self.cache):
             await self.settler.run()
-            if len(self.cache) > count // 2:
-                break
-        with self.catalog.access.pausing_changes():
-            while len(self.cache):
-                await self.settler.run()
 
     async def _publish_leftovers(self) -> None:
         """Publishes files that an earlier worker or mount has left unpublished, except open ones."""
@@ -376,26 +376,3 @@ class ClusterMetadata:
                     await self.catalog.set_attr(now._replace(version=version))
                 except FsError as error:
                     log.error("cannot publish inode %d: %s", node, error)
-
-    async def _refresh_listings(self) -> None:
-        """Keeps the listings of directories in use, from which the catalog answers while etcd is unreachable."""
-        refreshed_s: dict[InodeNumber, float] = {}
-        while True:
-            await trio.sleep(FIRST_REFRESH_S)
-            now_s = trio.current_time()
-            for table, age_s in (
-                (self.catalog.reader.in_use_s, UNUSED_S),
-                (refreshed_s, REFRESH_S),
-            ):
-                for directory in [each for each, s in table.items() if s < now_s - age_s]:
-                    del table[directory]
-            for directory in list(self.catalog.reader.in_use_s)[:MAX_LISTED]:
-                if self.catalog.is_offline:
-                    break
-                if directory in refreshed_s:
-                    continue
-                refreshed_s[directory] = now_s
-                try:
-                    await self.catalog.refresh_listing(directory)
-                except (EtcdError, FsError) as error:
-                    log.debug("cannot list directory %d: %s", directory, error)

@@ -1,29 +1,119 @@
-"""Lets the calls of a job wait for etcd, where those of another mount continue offline.
+"""Lets requests wait while this node has no etcd, as on a hard mount of NFS.
+
+The node is *offline* from a failed request until it has checked etcd for lost data, is a member again, and has
+restored what etcd lacks (replicator.cluster.names.cluster_metadata). Only the task that does so can use etcd meanwhile.
 
 Invariants:
-- Silence of etcd never makes such a node answer from its cache. A call that stops waiting gets EIO.
+- An offline node answers nothing from its cache, and changes nothing. A call that stops waiting gets EIO.
 - The same request is sent again, so a change keeps its slot, and is applied once
   (replicator.cluster.names.transactions).
+- An answer that arrives while the node is offline does not count: etcd may not be restored yet.
 """
 
-from collections.abc import Awaitable, Callable
+import contextlib
+import errno
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
 
 import trio
 
-from replicator.cluster.etcd import NoAnswer
+from fs.errors import FsError
+from replicator.cluster.etcd import NoAnswer, OutOfSpace, Unavailable
 
-# Gets the seconds for which a call has waited, and returns whether it waits on. None: the node goes offline.
-MayWait = Callable[[float], bool] | None
+log = logging.getLogger("ckptfs.cluster")
+
+CHECK_S = 1.0  # how often a request asks whether it may wait on
+# Gets the seconds for which a request has waited, and returns whether it waits on.
+MayWait = Callable[[float], bool]
+is_reconnecting: ContextVar[bool] = ContextVar("is_reconnecting", default=False)
 
 
-async def until_answered[*Arguments, T](
-    may_wait: MayWait, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments
-) -> T:
-    """Repeats a request to etcd for as long as *may_wait* allows. Raises EtcdError."""
-    began_s = trio.current_time()
-    while True:
+class HardMount:
+    """The state of a node's access to etcd. *is_full*: etcd has refused a change for lack of space."""
+
+    def __init__(self, may_wait: MayWait, *, is_offline: bool) -> None:
+        self.may_wait = may_wait
+        self.is_offline, self.is_full = is_offline, False
+        self.failed = trio.Event()  # the node must connect again
+        self._online = trio.Event()
+        self._skipping: set[trio.CancelScope] = set()
+
+    def go_offline(self, error: Exception) -> None:
+        """Notes that a request has failed. A full etcd still answers reads, so the node stays online."""
+        self.failed.set()
+        if isinstance(error, OutOfSpace):
+            self.is_full = True
+        elif not self.is_offline:
+            log.error("etcd is unreachable; calls wait until it is back: %s", error)
+            self.is_offline, self._online = True, trio.Event()
+            for scope in self._skipping:
+                scope.cancel()
+
+    def go_online(self) -> None:
+        """Lets all requests continue."""
+        self.is_offline, self.failed = False, trio.Event()
+        self._online.set()
+
+    @contextlib.contextmanager
+    def reconnecting(self) -> Iterator[None]:
+        """Lets the requests of this task pass during an outage, and fail instead of waiting."""
+        token = is_reconnecting.set(True)
         try:
+            yield
+        finally:
+            is_reconnecting.reset(token)
+
+    async def unless_offline(self, request: Callable[[], Awaitable[object]]) -> None:
+        """Runs a request that can be left out, and cancels it if the node goes offline."""
+        if not self.is_offline:
+            with trio.CancelScope() as scope:
+                self._skipping.add(scope)
+                try:
+                    await request()
+                finally:
+                    self._skipping.remove(scope)
+
+    async def until_online(self, since_s: float) -> None:
+        """Raises NoAnswer if a request that has begun at *since_s* may wait no longer."""
+        while self.is_offline:
+            if not self.may_wait(trio.current_time() - since_s):
+                raise NoAnswer("etcd does not answer")
+            with trio.move_on_after(CHECK_S):
+                await self._online.wait()
+
+    async def until_answered[*Arguments, T](
+        self, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments
+    ) -> T:
+        """Repeats one request to etcd until it has an answer that counts. Raises EtcdError."""
+        while True:
+            answer = await self._repeat(request, *arguments)
+            if not self.is_offline or is_reconnecting.get():
+                return answer
+
+    async def ask[*Arguments, T](
+        self, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments
+    ) -> T:
+        """Runs the part of a call that needs etcd. Raises FsError ENOSPC, EIO; EtcdError."""
+        try:
+            return await self._repeat(request, *arguments)
+        except OutOfSpace as error:
+            raise FsError(errno.ENOSPC, str(error)) from None
+        except Unavailable as error:
+            log.warning("%s; a call gets EIO", error)
+            raise FsError(errno.EIO, str(error)) from None
+
+    async def _repeat[*Arguments, T](
+        self, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments
+    ) -> T:
+        if is_reconnecting.get():
             return await request(*arguments)
-        except NoAnswer:
-            if may_wait is None or not may_wait(trio.current_time() - began_s):
-                raise
+        since_s = trio.current_time()
+        while True:
+            await self.until_online(since_s)
+            try:
+                return await request(*arguments)
+            except Unavailable as error:
+                self.go_offline(error)
+                if isinstance(error, OutOfSpace):
+                    raise

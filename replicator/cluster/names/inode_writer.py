@@ -15,10 +15,10 @@ from fs.types import NO_INODE, Attr, InodeNumber, Op
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.closing import Close, Publication, decide_close
 from replicator.cluster.names.edits import Edits
+from replicator.cluster.names.etcd_access import EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.lost_lines import REFUSED_EDIT, TWO_EDITORS
 from replicator.cluster.names.name_reader import NameReader
-from replicator.cluster.names.offline.etcd_access import EtcdAccess
 from replicator.cluster.names.origins import RIGHT_BIT, Origin, pack_origin
 from replicator.cluster.names.records import (
     CONFLICT_MARK,
@@ -88,7 +88,7 @@ class InodeWriter:
     async def set_attr(self, attr: Attr, *, yields: bool = False) -> None:
         """Replaces an inode's attributes. A new version of a file becomes visible to all nodes.
 
-        *yields*: raise EditOvertaken instead of replacing the changes of another node, unless etcd is unreachable.
+        *yields*: raise EditOvertaken instead of replacing the changes of another node.
         """
         recorded = self._index.attr(attr.ino)
         if recorded is not None and self._edits.refused_at(recorded) is not None:
@@ -140,11 +140,9 @@ class InodeWriter:
         if before is None or now is None:
             return
         is_written = stat.S_ISREG(attr.mode) and attr.version != before.version
-        if is_written and not self._access.is_offline and not self._transactions.claimed.is_set():
-            with (
-                self._access.noticing_outage()
-            ):  # an earlier worker may have published these contents
-                await self._transactions.require_claim()
+        if is_written and not self._transactions.claimed.is_set():
+            # an earlier worker may have published these contents
+            await self._access.ask(self._transactions.require_claim)
             now = self._index.attr(node) or before
         is_unchanged = not self._edits.is_changed(before, attr)
         if is_written and is_unchanged and not self._open_files.is_unfinished(node):
@@ -166,11 +164,9 @@ class InodeWriter:
         if is_written and (is_sent or (is_unchanged and self._inodes.node(ino) != node)):
             # an earlier worker has published this, or others have rewritten the file since
             known = self._cache.published(ino)
-            if not self._access.is_offline and (known is None or known.version < now.version):
-                with (
-                    self._access.noticing_outage()
-                ):  # fsync waits for copies of the version that it knows
-                    await self._reader.read_inode(ino)
+            if known is None or known.version < now.version:
+                # fsync waits for copies of the version that it knows
+                await self._access.ask(self._reader.read_inode, ino)
             return
         is_unfinished = is_written and self._open_files.is_unfinished(node)
         if yields and attr.size and not self._changes.is_emptied(node):
@@ -220,11 +216,10 @@ class InodeWriter:
 
     def _outcome(self, close: Close, *, yields: bool) -> Publication:
         """Decides a close. Raises EditRefused, or EditOvertaken if it needs the newest version's contents."""
-        can_merge = yields and not self._access.is_offline
-        outcome = decide_close(close._replace(can_merge=can_merge))
+        outcome = decide_close(close._replace(can_merge=yields))
         if outcome is Publication.REFUSE:
             raise EditRefused
-        if can_merge and outcome in (Publication.MERGE, Publication.DISPLACE):
+        if yields and outcome in (Publication.MERGE, Publication.DISPLACE):
             raise EditOvertaken
         return outcome
 

@@ -14,9 +14,9 @@ import trio
 from fs.errors import FsError
 from fs.fuse.pending_calls import PendingCalls
 from fs.types import Attr, DirEntry
+from replicator.cluster.names.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.name_reader import NameReader
-from replicator.cluster.names.offline.etcd_access import MAX_REMEMBERED, EtcdAccess
 
 REPEAT_S = 10.0  # the kernel has repeated an open by then
 
@@ -70,7 +70,7 @@ class ListedFiles:
 
     async def open_file(self, attr: Attr, request: int = 0) -> None:
         """Raises FsError ESTALE if the kernel knows a file only from a listing: it then looks up the path."""
-        if self._access.is_offline or not self._was_listed(attr.ino):
+        if not self._was_listed(attr.ino):
             return
         if not request or self._calls.is_repeated(request):
             return  # no cached entry of the kernel has led to the file
@@ -85,6 +85,5 @@ class ListedFiles:
 
     async def refresh_listed(self, node: int) -> None:
         """Reads the attributes of an inode again if the kernel may know it only from a listing."""
-        if not self._access.is_offline and self._was_listed(node):
-            with self._access.noticing_outage():
-                await self._reader.read_inode(self._inodes.ino(node))
+        if self._was_listed(node):
+            await self._access.ask(self._reader.read_inode, self._inodes.ino(node))

@@ -21,10 +21,10 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
+from replicator.cluster.names.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
 from replicator.cluster.names.log_rights import LogRights
-from replicator.cluster.names.offline.etcd_access import DOUBT_WAIT_S, MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.records import (
     ROOT_PLACE,
     Place,
@@ -40,8 +40,6 @@ from replicator.cluster.names.subscriptions import Reading, Subscriptions
 from replicator.cluster.names.transactions import KEYS_PER_READ, Transactions
 
 CACHE_S = 1.0
-MAX_KEPT_NAMES = 1000  # in a directory, for the time when etcd is unreachable
-LARGE_S = 600.0  # a directory with more is not counted again for this long
 MAX_PATH_NAMES = 38  # read together with a name and with their times, in one transaction of etcd
 MAX_LEVELS = 4096
 MAX_REREADS = 8
@@ -71,8 +69,6 @@ class NameReader:
         self._cache_s = cache_s
         self._read_s: dict[InodeNumber, float] = {}  # inodes: when their attributes were read
         self._listed_s: dict[InodeNumber, float] = {}  # directories: when all their names were read
-        self._large_s: dict[InodeNumber, float] = {}  # directories: when they had too many names
-        self.in_use_s: dict[InodeNumber, float] = {}  # directories: when they were used last
         # directories that a path reached, but that others have moved
         self._moved: set[InodeNumber] = set()
 
@@ -102,12 +98,11 @@ class NameReader:
         vacated = self._inodes.vacated
         for _ in range(MAX_REREADS):
             places = [place for place in vacated if place[0] == directory]
-            if not places or self._access.is_offline:
+            if not places:
                 return
-            with self._access.noticing_outage():
-                await self._read_keys(map(name_key, places))
-                for place in places:
-                    vacated.pop(place, None)
+            await self._access.ask(self._read_keys, list(map(name_key, places)))
+            for place in places:
+                vacated.pop(place, None)
 
     async def look_up(self, parent: int, name: bytes, request: int) -> Attr | None:
         directory = self._inodes.ino(parent)
@@ -115,20 +110,12 @@ class NameReader:
         if found is not None:
             if stat.S_ISDIR(found.mode):
                 ino = self._inodes.ino(found.ino)
-                is_cached = self._access.is_offline or self._subscriptions.is_cached(ino, directory)
+                is_cached = self._subscriptions.is_cached(ino, directory)
                 if is_cached and self._is_recent(self._read_s, ino):
                     return found
             elif self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino):
                 return found
-        self._note_time(self.in_use_s, [directory], trio.current_time())
-        if not self._access.is_offline:
-            with self._access.noticing_outage():
-                return await self._look_up_in_etcd(parent, (directory, name), request)
-        if name in await self._access.read_from_peers(directory):
-            await self._access.wait_for([name_key((directory, name))], DOUBT_WAIT_S)
-        elif self._cache.get(name_key((directory, name))) is None:
-            await self._access.wait_for([name_key((directory, name))])
-        return self._index.lookup(directory, name)
+        return await self._access.ask(self._look_up_in_etcd, parent, (directory, name), request)
 
     async def _look_up_in_etcd(self, parent: int, place: Place, request: int) -> Attr | None:
         if not await self._read(place[0], place, recalls=bool(request)):
@@ -253,7 +240,7 @@ class NameReader:
     ) -> None:
         """Reads the times of directories, the other names of hard-linked files, and the logs that it *recalls*.
 
-        While etcd is unreachable, changes need these other names. *reading*: the answer that had the *names*.
+        A change of such a file needs these other names. *reading*: the answer that had the *names*.
         """
         inos, links, logs = [], [], []
         keys: list[bytes] = []
@@ -324,60 +311,25 @@ class NameReader:
 
     async def open_directory(self, node: int, request: int = 0) -> None:
         """Reads a directory that is being opened. Raises FsError ESTALE if the path leads elsewhere now."""
+        await self._access.ask(self._open_directory, node, request)
+
+    async def _open_directory(self, node: int, request: int) -> None:
         directory = self._inodes.ino(node)
-        self._note_time(self.in_use_s, [directory], trio.current_time())
-        if self._access.is_offline:
+        if await self._read(directory, lists=True, recalls=bool(request)):
             return
-        with self._access.noticing_outage():
-            if await self._read(directory, lists=True, recalls=bool(request)):
-                return
-            if self._calls.came_by_path(request, node):
-                raise FsError(errno.ESTALE)
-            if await self._locate(directory):
-                await self._read(directory, lists=True, recalls=bool(request))
-
-    async def refresh_listing(self, directory: InodeNumber) -> None:
-        """Reads the names of a directory, to answer from them while etcd is unreachable. Raises EtcdError.
-
-        Reads only names that have changed. Skips large directories, because every node would read all files that the
-        others save there. etcd loads all names to find the changed ones, so they are counted first.
-        """
-        now_s = trio.current_time()
-        is_large = now_s < self._large_s.get(directory, float("-inf")) + LARGE_S
-        head, before = names_head(directory), self._cache.listed_revision(directory) or 0
-        if (is_large and not before) or self._is_recent(self._listed_s, directory):
-            return
-        count = await self._transactions.count(head)
-        if count <= MAX_KEPT_NAMES:
-            found, count, revision = await self._transactions.read_changed(
-                head, before, MAX_KEPT_NAMES
-            )
-        if count > MAX_KEPT_NAMES:
-            self._note_time(self._large_s, [directory], now_s)
-            with self._index.transaction():
-                self._cache.forget_listing(directory)
-            return
-        self._inodes.learn(found)
-        if len(self._cache.keys(head)) == count:
-            with self._index.transaction():
-                self._cache.set_listed(directory, revision)
-        else:  # some were deleted
-            await self._read(directory, lists=True)
+        if self._calls.came_by_path(request, node):
+            raise FsError(errno.ESTALE)
+        if await self._locate(directory):
+            await self._read(directory, lists=True, recalls=bool(request))
 
     async def listed(self, ino: int, after_cookie: int = 0, limit: int | None = None) -> None:
         """Returns when `scan` shows the names that existed when this was called."""
         if after_cookie < FIRST_COOKIE:
             await self.open_directory(ino)
-        directory = self._inodes.ino(ino)
-        doubted = await self._access.read_from_peers(directory)
-        if self._access.is_offline and not self._cache.is_listed(directory):
-            await self._access.wait_for([names_head(directory)])
-        elif doubted:
-            await self._access.wait_for([names_head(directory)], DOUBT_WAIT_S)
-        await self._read_vacated(directory)
+        await self._read_vacated(self._inodes.ino(ino))
 
     async def entries(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
-        if self._access.is_offline or not self._is_recent(self._listed_s, self._inodes.ino(parent)):
+        if not self._is_recent(self._listed_s, self._inodes.ino(parent)):
             await self.listed(parent, after_cookie)
         else:
             await self._read_vacated(self._inodes.ino(parent))
@@ -390,21 +342,23 @@ class NameReader:
     # attributes of inodes that the kernel already knows
 
     async def refresh(self, node: int) -> None:
-        """Reads the attributes of an inode again if they are older than *cache_s*."""
+        """Reads the attributes of an inode again if they are older than *cache_s*.
+
+        It does not wait for etcd: the kernel also asks before a read of an open file, and before an unmount.
+        """
         ino = self._inodes.ino(node)
-        if (
-            self._access.is_offline
-            or self._is_recent(self._read_s, ino)
-            or self._rights.is_held(node)
-        ):
+        if self._is_recent(self._read_s, ino) or self._rights.is_held(node):
             return
         # a directory is remembered after it has lost its name here: it may have been moved
         is_known = self._index.attr(node) is not None or self._cache.remembered(ino) is not None
         if not is_known or self._inodes.is_unpublished(node):
             return
-        with self._access.noticing_outage():
-            await self.read_inode(ino)
-        self._note_time(self._read_s, [ino], trio.current_time())
+
+        async def read() -> None:
+            await self._access.ask(self.read_inode, ino)
+            self._note_time(self._read_s, [ino], trio.current_time())
+
+        await self._access.unless_offline(read)
 
     def valid_s(self, node: int) -> float:
         """Returns how long `refresh` would still accept the attributes of an inode."""

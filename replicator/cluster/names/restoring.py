@@ -1,7 +1,7 @@
 """Restores the names that etcd has lost, after it came back empty or from a backup.
 
 Each node remembers the latest revision that it has seen. If etcd answers with an older one, or has lost the node's
-witness (offline/witness.py), no node trusts its answers until one of them has restored the lost keys from its
+witness (witness.py), no node trusts its answers until one of them has restored the lost keys from its
 own tables. That is the node that follows all names. If it is unreachable, another one takes its place after a while,
 and restores the names that it knows.
 
@@ -25,9 +25,9 @@ import trio
 from msgspec.structs import replace
 
 from fs.errors import FsError
-from replicator.cluster.etcd import Etcd, EtcdError, Kv, Txn, Unavailable, below
+from replicator.cluster.etcd import Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, below
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.offline.witness import Witness
+from replicator.cluster.names.witness import Witness
 from replicator.cluster.schema import FORKS, HISTORY_KEY, HistoryRecord, decode, encode
 
 log = logging.getLogger("ckptfs.cluster")
@@ -124,6 +124,7 @@ class Restorer:
             if found is None:
                 return
             history, kv = found
+            self._metadata.hard_mount.go_offline(WentBack())
             known = self._cache.history()
             if history.name in ("", known, *self._witness.note.earlier):
                 wait_s = REMOUNTED_WAIT_S if self._witness.note.knew_names else WAIT_S

@@ -22,9 +22,9 @@ import trio
 
 from fs.fuse.pending_calls import PendingCalls
 from fs.types import Attr, InodeNumber
+from replicator.cluster.names.etcd_access import EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.name_reader import NameReader
-from replicator.cluster.names.offline.etcd_access import EtcdAccess
 
 EVIDENCE = 4  # subdirectories in which the thread has found the name
 # subdirectories that are read at once, if the order of the scan is known, and if not
@@ -102,8 +102,7 @@ class Scans:
             return await self._reader.look_up(parent, name, request), False
         top, search = scanned
         if not self._is_ahead(search, directory) and search.is_worth_reading():
-            with self._access.noticing_outage():
-                await self._read_ahead(search, top, directory, name)
+            await self._access.ask(self._read_ahead, search, top, directory, name)
         search.visited[directory] = None
         attr = self._inodes.index.lookup(directory, name)
         is_early = (
@@ -125,7 +124,7 @@ class Scans:
         now_s = trio.current_time()
         while self._scans and next(iter(self._scans.values())).used_s < now_s - IDLE_S:
             self._scans.popitem(last=False)
-        if not self._scans or self._access.is_offline:
+        if not self._scans:
             return None
         if (remembered := self._inodes.cache.remembered(directory)) is None:
             return None

@@ -36,8 +36,8 @@ from replicator.cluster.etcd import (
     below,
     follow,
 )
+from replicator.cluster.names.etcd_access import MAX_REMEMBERED
 from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.offline.etcd_access import MAX_REMEMBERED
 from replicator.cluster.names.recalls import MAX_POLL_S, POLL_S
 from replicator.cluster.names.records import (
     Found,

@@ -10,12 +10,13 @@ Invariants:
 - A change that would disturb the right of a node to a log recalls it first (replicator.cluster.names.recalls).
 """
 
+import contextlib
 import errno
 import logging
 import random
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Protocol
 
 import trio
@@ -30,13 +31,14 @@ from replicator.cluster.etcd import (
     Etcd,
     Kv,
     NoAnswer,
+    OutOfSpace,
     Txn,
     TxnResult,
     Unavailable,
     below,
 )
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.hard_mount import MayWait, until_answered
+from replicator.cluster.names.hard_mount import HardMount, is_reconnecting
 from replicator.cluster.names.journal_rows import MAX_OPERATIONS, send_with_rows
 from replicator.cluster.names.recalls import Recalls
 from replicator.cluster.names.records import Found, Known, Unknown, View, encode, is_head, right_key
@@ -46,11 +48,12 @@ log = logging.getLogger("ckptfs.cluster")
 
 CLAIM_S = 3.0
 CLAIM_ATTEMPTS = 10
-SLOTS = 16
+SLOTS = 16  # the last one restores names, while waiting calls hold the others
 ATTEMPTS = 100  # then other nodes are changing the same names all the time
 PAUSE_S = 0.05
 KEYS_PER_READ = 120  # etcd accepts 128 operations in a transaction
 ROWS_PER_CHANGE = 32
+_BY_PRODUCTS = b"time/", b"inbox/"  # of a deletion
 NO_OP = Op(0, 0, 0)
 
 
@@ -89,19 +92,23 @@ class Transactions:
         etcd: Etcd,
         me: NodeId,
         membership: Membership,
+        hard_mount: HardMount,
         recover: Callable[[list[OpRecord]], None],
         fault: Fault = no_fault,
         *,
         fresh: bool,
         read_timeout_s: float,
         journal: Journal | None = None,
-        may_wait: MayWait = None,
     ) -> None:
-        self.may_wait = may_wait
+        self.hard_mount = hard_mount
         self._etcd = etcd
-        self.recalls = Recalls(
-            self.send, membership, may_wait or (lambda waited_s: waited_s < read_timeout_s)
-        )
+
+        def may_wait(waited_s: float) -> bool:
+            if is_reconnecting.get():  # all calls wait behind it
+                return waited_s < read_timeout_s
+            return hard_mount.may_wait(waited_s)
+
+        self.recalls = Recalls(self.send, membership, may_wait)
         self._node, self._arena = me
         self._epoch_key = epoch_key(me.name)
         self._ops = ops_head(me.name)
@@ -109,11 +116,12 @@ class Transactions:
         self._fault = fault
         self._fresh = fresh
         self._journal = journal
-        self._epoch = b""
+        self._epoch = self._next_epoch = b""
         self._sequence = 0
-        self._slots: deque[int] = deque(range(SLOTS))
+        self._slots: deque[int] = deque(range(SLOTS - 1))
         self._slot_revisions = [0] * SLOTS
-        self._free_slots = trio.Semaphore(SLOTS)
+        self._free_slots = trio.Semaphore(SLOTS - 1)
+        self._unsent_notes: dict[bytes, bytes] = {}  # of deletions while etcd was full
         self.claimed = trio.Event()
         # requests that earlier workers executed, and their inodes
         self.executed_ops: dict[int, InodeNumber] = {}
@@ -123,7 +131,7 @@ class Transactions:
         """Becomes the only worker that can make changes for this node. Raises EtcdError."""
         key, slots = self._epoch_key, below(self._ops)
         for _ in range(CLAIM_ATTEMPTS):
-            epoch = uuid.uuid4().hex[:12].encode()
+            epoch = self._next_epoch = uuid.uuid4().hex[:12].encode()
             before, _ = await self._etcd.get(key)
             # an earlier claim that is executed only now must not count as this one
             txn = Txn().require_revision(key, before.revision)
@@ -148,6 +156,13 @@ class Transactions:
                 self._slot_revisions[int(kv.key.rpartition(b"/")[2], 16)] = kv.revision
         self._epoch = epoch
         self.claimed.set()
+        while notes := list(self._unsent_notes)[:KEYS_PER_READ]:
+            txn = Txn()
+            for key in notes:
+                txn.put(key, self._unsent_notes[key])
+            await self._etcd.txn(txn)
+            for key in notes:
+                del self._unsent_notes[key]
 
     async def has_last_change(self, client: Etcd) -> bool:
         """Returns whether etcd still has the last change of this worker. Raises EtcdError."""
@@ -163,22 +178,22 @@ class Transactions:
 
     async def require_claim(self) -> None:
         """Waits for `claim`. Raises Unavailable."""
-        await until_answered(self.may_wait, self._await_claim)
+        if not self.claimed.is_set():
+            await self.hard_mount.until_answered(self._await_claim)
 
     async def _await_claim(self) -> None:
         with trio.move_on_after(CLAIM_S):
-            if not self.claimed.is_set():
-                await self.claimed.wait()
+            await self.claimed.wait()
         if not self.claimed.is_set():
-            raise NoAnswer("etcd does not answer")
+            raise OutOfSpace if self.hard_mount.is_full else NoAnswer("etcd does not answer")
 
     async def send(self, txn: Txn) -> TxnResult:
         """Executes a transaction for a call. Raises EtcdError."""
-        return await until_answered(self.may_wait, self._etcd.txn, txn)
+        return await self.hard_mount.until_answered(self._etcd.txn, txn)
 
     async def read_range(self, start: bytes, end: bytes, revision: int = 0) -> list[Kv]:
         """Reads keys for a call. Raises EtcdError."""
-        return (await until_answered(self.may_wait, self._etcd.get_range, start, end, revision))[0]
+        return (await self.hard_mount.until_answered(self._etcd.get_range, start, end, revision))[0]
 
     # reading
 
@@ -234,18 +249,6 @@ class Transactions:
         """Returns how many keys begin with *head*, without reading them. Raises EtcdError."""
         return (await self.send(Txn().get(*below(head), count_only=True))).counts[0]
 
-    async def read_changed(
-        self, head: bytes, after_revision: int, limit: int
-    ) -> tuple[list[Found], int, int]:
-        """Reads up to *limit* keys that begin with *head* and were changed after a revision. Raises EtcdError.
-
-        Also returns how many keys there are in all, and the revision of the answer.
-        """
-        txn = Txn().get(*below(head), limit=limit, after_revision=after_revision)
-        result = await self.send(txn)
-        found = [Found.of(kv, result.revision) for kv in result.found[0]]
-        return found, result.counts[0], result.revision
-
     # changing
 
     async def change[T](
@@ -260,7 +263,8 @@ class Transactions:
 
         *op*: the kernel's request. Raises FsError, EtcdError.
         """
-        await self.require_claim()
+        if not self.hard_mount.is_full:  # a full etcd gives no claim, and a deletion needs none
+            await self.require_claim()
         began_s = trio.current_time()
         while True:
             try:
@@ -274,39 +278,47 @@ class Transactions:
     async def _change[T](
         self, learner: Learner, decide: Callable[[View], T], op: Op, attempts: int
     ) -> T:
+        async with self._slot() as slot:
+            just_read: set[bytes] = set()
+            for attempt in range(attempts):
+                view = View(learner.get)
+                try:
+                    result = decide(view)
+                except Unknown as unknown:
+                    learner.learn(await self.read(unknown.keys))
+                    just_read.clear()
+                    continue
+                except FsError:
+                    needed = view.needed()
+                    if just_read.issuperset(needed):
+                        raise
+                    # the decision may be based on old data
+                    learner.learn(await self.read(needed))
+                    just_read = set(needed)
+                    continue
+                if view.disturbed_logs(self._arena):
+                    raise _Disturbs(view)
+                if not view.writes or await self._execute(learner, view, op, slot):
+                    return result
+                for directory in view.moved_directories():
+                    if await self.count(right_key(directory)):
+                        raise _Disturbs(view)
+                just_read.clear()
+                if attempt > 3:
+                    await trio.sleep(random.uniform(0, PAUSE_S))
+        raise FsError(errno.EAGAIN, "other nodes keep changing the same names")
+
+    @contextlib.asynccontextmanager
+    async def _slot(self) -> AsyncIterator[int]:
+        if is_reconnecting.get():
+            yield SLOTS - 1
+            return
         async with self._free_slots:
             slot = self._slots.popleft()
-            just_read: set[bytes] = set()
             try:
-                for attempt in range(attempts):
-                    view = View(learner.get)
-                    try:
-                        result = decide(view)
-                    except Unknown as unknown:
-                        learner.learn(await self.read(unknown.keys))
-                        just_read.clear()
-                        continue
-                    except FsError:
-                        needed = view.needed()
-                        if just_read.issuperset(needed):
-                            raise
-                        # the decision may be based on old data
-                        learner.learn(await self.read(needed))
-                        just_read = set(needed)
-                        continue
-                    if view.disturbed_logs(self._arena):
-                        raise _Disturbs(view)
-                    if not view.writes or await self._execute(learner, view, op, slot):
-                        return result
-                    for directory in view.moved_directories():
-                        if await self.count(right_key(directory)):
-                            raise _Disturbs(view)
-                    just_read.clear()
-                    if attempt > 3:
-                        await trio.sleep(random.uniform(0, PAUSE_S))
+                yield slot
             finally:
                 self._slots.append(slot)
-        raise FsError(errno.EAGAIN, "other nodes keep changing the same names")
 
     def _build(self, view: View) -> Txn:
         txn = Txn()
@@ -329,6 +341,28 @@ class Transactions:
 
     async def _execute(self, learner: Learner, view: View, op: Op, slot: int) -> bool:
         """Returns whether etcd has executed a change. False: a key that it depends on has changed."""
+        try:
+            if self.hard_mount.is_full and not self.claimed.is_set():
+                raise OutOfSpace
+            return await self._execute_once(learner, view, op, slot)
+        except OutOfSpace:
+            written = (key for key, value in view.writes.items() if value is not None)
+            if is_reconnecting.get() or not all(key.startswith(_BY_PRODUCTS) for key in written):
+                raise
+        return await self._only_delete(learner, view, op)
+
+    async def _only_delete(self, learner: Learner, view: View, op: Op) -> bool:
+        """Executes a deletion without its slot and its by-products, because a full etcd refuses each put."""
+        puts = {key: value for key, value in view.writes.items() if value is not None}
+        view.writes = dict.fromkeys(view.writes.keys() - puts.keys())
+        if not (result := await self.send(self._build(view))).succeeded:
+            learner.learn(await self.read(view.needed()))
+            return False
+        self._unsent_notes |= {key: encode(puts[key]) for key in puts if key.startswith(b"inbox/")}
+        learner.applied(view, result.revision, op)
+        return True
+
+    async def _execute_once(self, learner: Learner, view: View, op: Op, slot: int) -> bool:
         self._sequence += 1
         own_epoch, attr = self._epoch, view.attr
         attempt = f"{own_epoch.decode()}.{self._sequence}"
@@ -354,10 +388,9 @@ class Transactions:
             learner.applied(view, result.revision, op)
             self._fault("cluster:applied")
             return True
-        if own_epoch != self._epoch:
-            raise Unavailable("etcd was unreachable when this was sent")
         held, epoch = result.found[:2]
-        if [kv.value for kv in epoch] != [self._epoch]:
+        # this worker claims its name again after a restore
+        if [kv.value for kv in epoch] not in ([own_epoch], [self._epoch], [self._next_epoch]):
             text = f"another mount uses the name of node {self._node}"
             log.critical("%s; it can change nothing", text)
             raise FsError(errno.EIO, text)

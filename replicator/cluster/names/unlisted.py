@@ -12,7 +12,7 @@ from typing import Protocol
 
 from fs.types import InodeNumber
 from replicator.cluster.names.cache import RecordCache
-from replicator.cluster.names.offline.etcd_access import EtcdAccess
+from replicator.cluster.names.etcd_access import EtcdAccess
 from replicator.cluster.names.records import name_key
 
 
@@ -50,4 +50,4 @@ class UnlistedDirectories:
     async def _read(self, directory: InodeNumber, *keys: bytes) -> None:
         """Reads the mark of a directory again, and further keys."""
         remembered = self._cache.remembered(directory)
-        await self._access.wait_for([*keys, name_key(remembered[0])] if remembered else keys)
+        await self._access.read([*keys, name_key(remembered[0])] if remembered else keys)

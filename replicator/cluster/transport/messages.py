@@ -223,12 +223,6 @@ class Rejection(Message, frozen=True, tag=17):
     reason: _Text
 
 
-class NamesRequest(Message, frozen=True, tag=18):
-    """Asks for the names in a directory during an outage of etcd (replicator.cluster.names.peer_names)."""
-
-    directory: _Ino
-
-
 class PreviousRequest(Message, frozen=True, tag=19):
     """Asks which previous copy of a file the receiver has (replicator.replicas.fallback.offers)."""
 
@@ -383,8 +377,7 @@ class ArrivedChecksum(Message, frozen=True, tag=31):
 
 # Each is answered by a Chunk with one value in msgpack.
 Question = (
-    NamesRequest
-    | PreviousRequest
+    PreviousRequest
     | ProgressRequest
     | HoldRequest
     | Poll

@@ -144,7 +144,7 @@ class LostFiles:
     async def _wait(self, number: InodeNumber, *, writes: bool) -> bool:
         """Waits until a file has a copy that answers, or cannot get one. Returns whether it had none."""
         deadline_s, lost_s, has_waited = trio.current_time() + self._timeout_s, None, False
-        while trio.current_time() < deadline_s and not self._catalog.is_offline:
+        while trio.current_time() < deadline_s:
             record = self._cache.published(number)
             if record is None or await self._is_readable(record):
                 break

@@ -72,7 +72,7 @@ class SyncRequests:
         record, attr = self._locations.record(ino), self._inodes.index.attr(ino)
         if record is None or attr is None or not (attr.nlink and attr.cached and record.size):
             return None
-        if record.writer != self._me.arena or self._metadata.is_offline:
+        if record.writer != self._me.arena:
             return None
         if self._inodes.changes.is_emptied(ino):
             return None  # the job is replacing these bytes

@@ -1,1 +1,0 @@
-"""Outages of etcd: working without it, and checking and settling afterwards."""
