@@ -195,11 +195,10 @@ class RecordCache:
         """Notes that the directories in *merged* are in *ino* now, so that processes can still use them."""
         self._db.execute("UPDATE directory SET parent=? WHERE parent=?", (ino, merged))
 
-    def unlisted_directories(self, after_ino: InodeNumber, limit: int) -> dict[InodeNumber, Place]:
-        """Returns the next directories that have a name in a directory without a listing."""
+    def named_directories(self, after_ino: InodeNumber, limit: int) -> dict[InodeNumber, Place]:
+        """Returns the next directories that have a name."""
         query = (
             "SELECT ino,parent,name FROM directory d WHERE ino>? AND parent!=0"
-            " AND parent NOT IN (SELECT directory FROM listed)"
             " AND EXISTS(SELECT 1 FROM record r WHERE r.ino=d.ino) ORDER BY ino LIMIT ?"
         )
         rows = self._db.execute(query, (after_ino, limit))

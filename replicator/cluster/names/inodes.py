@@ -179,18 +179,12 @@ class Inodes(ChangeRecorder):
             self.apply([(name_key(place), known.value)])
 
     def applied(self, view: View, revision: int, op: Op) -> None:
-        """Applies a change of this node that etcd has executed.
-
-        Revision 0: the change is made on this node only, because etcd is unreachable.
-        """
+        """Applies a change of this node that etcd has executed."""
         with self.transaction(2 * len(view.writes)):
-            if revision:
-                self.cache.learn(
-                    Found(key, None if value is None else encode(value), revision, revision)
-                    for key, value in view.writes.items()
-                )
-            else:
-                self.cache.change(view.writes)
+            self.cache.learn(
+                Found(key, None if value is None else encode(value), revision, revision)
+                for key, value in view.writes.items()
+            )
             if view.attr is not None:
                 self._apply_contents(view.attr, view)
             names = [key for key in view.writes if key.startswith((b"name/", b"where/"))]
@@ -198,7 +192,7 @@ class Inodes(ChangeRecorder):
             self.apply(changes, own=True)
             for key, value in view.writes.items():
                 if key.startswith(DESCRIPTIONS):
-                    if not revision or revision > self.cache.described(key):
+                    if revision > self.cache.described(key):
                         self.describe(key, value)
                 elif value is None and key.startswith(b"where/"):
                     self.cache.forget(ino_of(key))

@@ -147,10 +147,10 @@ class Trimmer:
         return True
 
     async def _check_directories(self) -> None:
-        """Reads some directories again whose removal no listing would show. Raises EtcdError, FsError."""
+        """Reads some directories again, because nothing else may show their removal. Raises EtcdError, FsError."""
         if self._follower.needs_all_names or self._follower.is_offline:
             return
-        found = self._cache.unlisted_directories(self._checked, DIRECTORIES_CHECKED)
+        found = self._cache.named_directories(self._checked, DIRECTORIES_CHECKED)
         self._checked = max(found) if len(found) == DIRECTORIES_CHECKED else NO_INODE
         if found:
             self._inodes.learn(await self._transactions.read(map(name_key, found.values())))

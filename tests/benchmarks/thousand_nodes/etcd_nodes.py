@@ -18,9 +18,6 @@ from mount.config.settings import Settings
 from replicator.cluster.etcd import Txn
 from replicator.cluster.etcd_space import CHECK_INTERVAL_S
 from replicator.cluster.membership import has_turn
-from replicator.cluster.names.cluster_metadata import REFRESH_S, UNUSED_S
-from replicator.cluster.names.name_reader import MAX_KEPT_NAMES
-from replicator.cluster.names.records import names_head
 from replicator.cluster.schema import encode, node_key
 from tests.benchmarks.thousand_nodes.nodes import SimulatedCluster, SimulatedNode
 from tests.support.nodes.offline_nodes import OP
@@ -36,7 +33,6 @@ class SavingNode(SimulatedNode):
     def __init__(self, cluster: SimulatedCluster, number: int) -> None:
         super().__init__(cluster, number)
         self._writer = self._used_bytes = 0
-        self._listed: dict[int, tuple[float, int]] = {}  # directories: next time, last revision
 
     async def _stay_alive(self) -> None:
         await trio.sleep(random.uniform(0, CHECK_INTERVAL_S))
@@ -53,22 +49,8 @@ class SavingNode(SimulatedNode):
             if renewal % round(CHECK_INTERVAL_S / RENEWAL_S) == 0:
                 await self._cluster.leases.status()
             await self.parts.cluster.restorer.renew_witness()
-            await self._refresh_listings(now_s)
             before_s = now_s
             await trio.sleep_until(now_s + RENEWAL_S)
-
-    async def _refresh_listings(self, now_s: float) -> None:
-        """Makes the requests of NameReader.refresh_listing, and keeps no answer."""
-        transactions = self.metadata.transactions
-        for directory, used_s in list(self.catalog.reader.in_use_s.items()):
-            due_s, revision = self._listed.get(directory, (now_s, 0))
-            if not due_s <= now_s < used_s + UNUSED_S:
-                continue
-            if await transactions.count(head := names_head(directory)) > MAX_KEPT_NAMES:
-                self._listed[directory] = now_s + UNUSED_S, 0
-            else:
-                _, _, revision = await transactions.read_changed(head, revision, MAX_KEPT_NAMES)
-                self._listed[directory] = now_s + REFRESH_S, revision
 
     @property
     def _process(self) -> RecordingVfs:

@@ -8,7 +8,6 @@ Its files are holes.
 import contextlib
 import os
 from pathlib import Path
-from unittest import mock
 
 import msgspec
 import trio
@@ -21,7 +20,6 @@ from fs.types import FH_INO_MASK
 from mount.system.run_dir import loopback_secret
 from replicator.cluster.etcd import Etcd, Kv, Txn, follow
 from replicator.cluster.names import records
-from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.schema import (
     NODES,
     RULES_KEY,
@@ -49,10 +47,6 @@ from tests.support.services.etcd import Member
 LEASE_S = 240  # so that one process can renew all leases
 AT_ONCE = 8  # nodes that join or save
 HOST = "127.0.0.1"
-
-
-async def _keep_no_listings(metadata: ClusterMetadata) -> None:
-    """Replaces the listings that a node keeps for outages of etcd: one process cannot store those of all nodes."""
 
 
 async def _ignore(kvs: list[Kv], all_at: int) -> None:
@@ -141,8 +135,7 @@ class SimulatedNode(Node):
         """Is a member of the cluster until `die`."""
         leases = self._cluster.leases
         async with trio.open_nursery() as self._tasks:
-            with mock.patch.object(ClusterMetadata, "_refresh_listings", _keep_no_listings):
-                await self._tasks.start(self.run)
+            await self._tasks.start(self.run)
             self._uploader = CountingUploader(self._cluster, self._tasks.start_soon)
             port = await self._tasks.start(self._listen)
             self.record = NodeRecord(

@@ -32,6 +32,7 @@ from replicator.cluster.names.name_reader import CACHE_S
 from replicator.cluster.transport.loopback import LoopbackSecret
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient
+from tests.support.nodes.going_alone import go_alone_when_cut
 
 OP = Op(0, 0)
 
@@ -114,7 +115,7 @@ class AllVersions(KeptVersions):
 class Node:
     """One node, which can be killed and restarted with its data. Each file is stored by the node that wrote it last.
 
-    *cache_s*: see ClusterCatalog.
+    *cache_s*: see ClusterCatalog. *goes_alone*: it does not wait for etcd (tests.support.nodes.going_alone).
     """
 
     def __init__(
@@ -125,8 +126,11 @@ class Node:
         all_of_them: list[Node],
         seed: int,
         cache_s: float = CACHE_S,
+        *,
+        goes_alone: bool = False,
     ) -> None:
         path.mkdir()
+        self._model, self._goes_alone = model, goes_alone
         self._cache_s = cache_s
         self._path = path
         self.name = name
@@ -201,6 +205,8 @@ class Node:
         self.metadata = parts.cluster.names.metadata
         self.catalog = self.metadata.catalog
         self._replace_transport()
+        if self._goes_alone:
+            go_alone_when_cut(self, self._model)
         held = {handle: 1 for handle in self.handles.values() if handle}
         vfs.recover(held.items(), fresh_mount=self._is_fresh)
         self._is_fresh = False

@@ -5,7 +5,6 @@ import os
 import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import trio
@@ -13,18 +12,16 @@ import trio
 from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.types import FH_INO_MASK, ROOT_INO, Op
-from replicator.cluster.etcd import Txn, TxnResult, Unavailable
+from replicator.cluster.etcd import Txn, TxnResult
 from replicator.cluster.names.cache import RecordCache
 from replicator.cluster.names.listed_files import REPEAT_S
 from replicator.cluster.names.listings import LISTING_KEPT_S
-from replicator.cluster.names.name_reader import CACHE_S, MAX_KEPT_NAMES
+from replicator.cluster.names.name_reader import CACHE_S
 from replicator.cluster.names.records import (
     Found,
     Record,
     encode,
     name_key,
-    names_head,
-    place_of,
     replace,
 )
 from replicator.cluster.names.transactions import SLOTS
@@ -147,37 +144,6 @@ def test_unused_names_are_dropped_and_read_again(tmp_path: Path, monkeypatch) ->
     in_cluster(tmp_path, scenario)
 
 
-def test_listings_of_directories_in_use_are_kept_up_to_date(tmp_path: Path) -> None:
-    async def scenario(one: Node, two: Node) -> None:
-        await one.mkdir("d", 0o755)
-        for number in range(5):
-            await one.write_file(f"d/{number}", b"")
-        await two.read_file("d/0")
-        directory = (await two.find("d")).ino
-        for change in (
-            one.write_file("d/new", b""),
-            one.unlink("d/3"),
-            one.rename("d/4", "d/moved", 0),
-        ):
-            await trio.sleep(2)
-            await change
-            await trio.sleep(2)
-            await two.catalog.refresh_listing(directory)
-            keys = two.metadata.cache.keys(names_head(directory))
-            names = {os.fsdecode(place_of(key)[1]) for key in keys}
-            assert names == {path[2:] for path, _ in await one.walk() if path != "d"}
-        for number in range(MAX_KEPT_NAMES):
-            await one.write_file(f"d/more-{number}", b"")
-        await trio.sleep(2)
-        await two.catalog.refresh_listing(directory)
-        assert not two.metadata.cache.is_listed(directory)  # too many names to keep all of them
-        with mock.patch.object(two.metadata.transactions, "read_changed") as read_changed:
-            await two.catalog.refresh_listing(directory)
-        read_changed.assert_not_called()  # else each node would read and discard them every minute
-
-    in_cluster(tmp_path, scenario)
-
-
 def test_no_listing_is_cached_while_an_unknown_thread_repeats(tmp_path: Path) -> None:
     async def scenario(nodes: list[Node], _: trio.Nursery) -> None:
         vfs, catalog = nodes[0].vfs, nodes[0].catalog
@@ -209,18 +175,6 @@ def test_only_a_lookup_of_the_kernel_confirms_a_listed_file(tmp_path: Path) -> N
         await catalog.open_file(entry.attr, request=3)
 
     run_nodes(tmp_path, 1, scenario, CACHE_S)
-
-
-def test_old_listing_is_not_used_while_etcd_is_unreachable(tmp_path: Path) -> None:
-    async def scenario(one: Node, two: Node) -> None:
-        await two.walk()
-        assert two.metadata.cache.is_listed(ROOT_INO)
-        with two.index.transaction():
-            two.index.db.execute("UPDATE listed SET at_ns=at_ns-200*1000000000")
-        two.catalog.go_offline(Unavailable("cut off"))
-        assert not two.metadata.cache.is_listed(ROOT_INO)
-
-    in_cluster(tmp_path, scenario)
 
 
 def test_open_file_keeps_contents_that_others_overwrite(tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
 """A large directory of a cluster is read in small steps of the event loop, and its listing is still right."""
 
-import math
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -34,8 +33,7 @@ class StepCosts(trio.abc.Instrument):
         self.most = max(self.most, self._count)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        # MAX_KEPT_NAMES bounds the steps of this task, which may or may not run during a test
-        self._count = -math.inf if task.name.endswith("._refresh_listings") else 0
+        self._count = 0
 
 
 async def create(node: Node, directory: str, numbers: Iterable[int]) -> None:

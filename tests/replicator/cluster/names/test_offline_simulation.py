@@ -1,4 +1,4 @@
-"""Simulates nodes that continue alone while etcd is unreachable, thousands of times faster than with mounts.
+"""Simulates outages of etcd: with nodes that wait, and with the changes that nodes of release 0.9.0 have made alone.
 
 Each history is random: some or all nodes are disconnected from etcd, all of them change the same names, workers die,
 answers are lost, and the nodes reconnect. Then all nodes and etcd must agree, every file must be readable, and nothing
@@ -58,13 +58,17 @@ async def until_online(*nodes: Node) -> None:
 class Cluster:
     """Two or three nodes, and the random operations that run on them."""
 
+    goes_alone = True
+
     def __init__(self, directory: Path, seed: int) -> None:
         self.chance = random.Random(seed)
         self._directory = directory
         self.model = EtcdModel()
         self.nodes: list[Node] = []
         for name in "abc"[: self.chance.choice((2, 2, 3))]:
-            node = Node(directory / name, self.model, name, self.nodes, seed)
+            node = Node(
+                directory / name, self.model, name, self.nodes, seed, goes_alone=self.goes_alone
+            )
             self.nodes.append(node)
         self.generator = Generator(seed)
         self.history: list[str] = []
@@ -258,6 +262,30 @@ class WithoutDeletions(Cluster):
             assert data in last or data in self.uncertain, f"{paths[ino]}: {data!r}, not {written}"
 
 
+class Waiting(WithoutDeletions):
+    """Its nodes wait for etcd. Links return by themselves, and no call fails because of an outage."""
+
+    goes_alone = False
+
+    async def run_operations(self, count: int) -> None:
+        async def flap(node: Node) -> None:
+            while True:
+                await trio.sleep(self.chance.choice((0.004, 0.05, 5.0, 100.0)))
+                node.line.heal()
+                await trio.sleep(self.chance.choice((0.3, 0.35, 5.0)))
+                node.line.cut()
+
+        async with trio.open_nursery() as nursery:
+            for node in self.nodes:
+                nursery.start_soon(flap, node)
+            await super().run_operations(count)
+            nursery.cancel_scope.cancel()
+        for node in self.nodes:
+            node.line.heal()
+        assert not [line for line in self.history if line.endswith("EIO") or "~" in line]
+        assert not any(len(node.metadata.cache) for node in self.nodes)
+
+
 # positions of the paths among an operation's arguments; default: the first
 PATHS_OF = {"rename": (0, 1), "link": (0, 1), "symlink": (1,), "begin_write": (1,), "end_write": ()}
 
@@ -373,3 +401,8 @@ def test_changes_without_conflicts_reach_all_nodes(tmp_path: Path, seed: int) ->
 @pytest.mark.parametrize("seed", chosen())
 def test_files_keep_their_last_contents_after_an_outage(tmp_path: Path, seed: int) -> None:
     run_on_mock_clock(run_history, WithoutDeletions, tmp_path, seed)
+
+
+@pytest.mark.parametrize("seed", chosen())
+def test_calls_that_wait_for_etcd_lose_nothing(tmp_path: Path, seed: int) -> None:
+    run_on_mock_clock(run_history, Waiting, tmp_path, seed)

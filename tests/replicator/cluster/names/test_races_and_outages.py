@@ -200,24 +200,6 @@ async def test_directory_is_not_merged_with_one_that_has_just_moved(
 
 
 @with_nodes
-async def test_file_saved_while_changes_are_settled_is_kept(
-    cluster: Cluster, one: Node, two: Node
-) -> None:
-    """Both nodes had renamed it, and the other node's name stays."""
-
-    await one.write_file("f", b"old")
-    await two.read_file("f")
-    two.line.cut()
-    await two.rename("f", "by-two", 0)
-    await one.rename("f", "by-one", 0)
-    before_next_change(two, lambda: two.write_file("by-two", b"new"))
-    two.line.heal()
-    await cluster.settle()
-    await cluster.check()
-    assert await one.read_file("by-one") == b"new"
-
-
-@with_nodes
 async def test_hard_link_that_moved_before_an_outage_hides_no_new_file(
     cluster: Cluster, one: Node, two: Node
 ) -> None:
@@ -233,47 +215,6 @@ async def test_hard_link_that_moved_before_an_outage_hides_no_new_file(
     await cluster.settle()
     await cluster.check()
     assert await one.read_file("second") == b"2"
-
-
-@with_nodes
-async def test_failed_offline_write_does_not_replace_newer_contents(
-    cluster: Cluster, one: Node, two: Node
-) -> None:
-    await one.write_file("f", b"old")
-    await one.mkdir("d", 0o755)
-    await two.walk()
-    await one.link("f", "d/unknown to two")
-    await trio.sleep(60.0)
-    await two.catalog.refresh_listing(ROOT_INO)  # does not read the second name
-    two.line.cut()
-    assert await two.apply("write_file", ("f", b"failed")) == "EIO"
-    await one.write_file("f", b"new")
-    await cluster.replace_worker(two)
-    two.line.heal()
-    await cluster.settle()
-    await cluster.check()
-    assert await two.read_file("f") == b"new"
-
-
-@with_nodes
-async def test_file_replaced_by_others_stays_deleted_if_its_mode_changes_meanwhile(
-    cluster: Cluster, one: Node, two: Node
-) -> None:
-    await one.write_file("f", b"1")
-    await two.read_file("f")
-    for node in (one, two):
-        node.line.cut()
-    await one.write_file("f", b"2")
-    await one.rename("f", "g", 0)
-    await two.chmod("f", 0o600)
-    await two.write_file("g", b"3")
-    one.line.heal()
-    await until_online(one)
-    before_next_change(two, lambda: two.chmod("f", 0o640))
-    two.line.heal()
-    await cluster.settle()
-    await cluster.check()
-    assert [path for path, _ in await one.walk()] == ["g"]
 
 
 @with_nodes

@@ -9,7 +9,6 @@ import trio.testing
 
 from fs.fuse.pending_calls import PendingCalls
 from replicator.cluster.names import scans
-from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.scans import only_stats
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, Node
@@ -51,7 +50,6 @@ class Run:
 def play(tmp_path, monkeypatch):
     monkeypatch.setattr(PendingCalls, "pid_of", lambda calls, number: -1)
     monkeypatch.setattr(scans, "only_stats", lambda pid: True)
-    monkeypatch.setattr(ClusterMetadata, "_refresh_listings", mock.AsyncMock())
 
     async def main(count, story):
         model, nodes = EtcdModel(), []
@@ -97,19 +95,3 @@ def test_a_slow_scan_stops_reading_ahead(play):
         assert read_in.call_count == 1
 
     play(20, story)
-
-
-def test_a_large_directory_is_counted_once_and_never_read(play, monkeypatch):
-    monkeypatch.setattr("replicator.cluster.names.name_reader.MAX_KEPT_NAMES", 3)
-
-    async def story(run):
-        await run.scan()
-        directory = run.b.metadata.inodes.ino((await run.b.find("run")).ino)
-        run.requests.reset_mock()
-        for _ in range(3):
-            await trio.sleep(2)
-            await run.b.catalog.refresh_listing(directory)
-        (request,) = run.requests.call_args_list
-        assert request.args[0].as_request()["success"][0]["request_range"]["count_only"]
-
-    play(4, story)

@@ -1,17 +1,15 @@
-"""Pointers and contended names after an outage of etcd, with simulated nodes."""
+"""Pointers and contended names that a node of release 0.9.0 has changed without etcd, with simulated nodes."""
 
 import errno
 import itertools
 import stat
 import time
 
-import trio
-
 from fs.errors import FsError
 from fs.types import ROOT_NUMBER
 from replicator.cluster.names.records import name_key
 from tests.replicator.cluster.names.test_offline_simulation import until_online
-from tests.replicator.cluster.names.test_races_and_outages import before_next_change, with_nodes
+from tests.replicator.cluster.names.test_races_and_outages import with_nodes
 
 
 async def point(node, kind, step):
@@ -91,34 +89,7 @@ async def save_by_rename(node, data):
 
 
 @with_nodes
-async def test_outage_ends_although_a_job_never_pauses(cluster, one, two):
-    saved = []
-
-    async def job():
-        while one.catalog.is_offline:
-            await save_by_rename(one, data := b"%d" % len(saved))
-            saved.append(data)
-            await trio.sleep(0.05)
-
-    async def slow_txn(txn, execute=one.line.txn):
-        await trio.sleep(0.1)
-        return await execute(txn)
-
-    one.line.cut()
-    await save_by_rename(one, b"offline")
-    one.line.txn = slow_txn
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(job)
-        one.line.heal()
-        await until_online(one)
-    assert await two.read_file("last.pt") == saved[-1]
-    await cluster.settle()
-    await cluster.check()
-
-
-@with_nodes
 async def test_replaced_name_is_never_missing_during_settling(cluster, one, two):
-    """Also if the job replaces it again after the node has begun to settle."""
     execute, seen = one.line.txn, []
 
     async def watched_txn(txn):
@@ -128,17 +99,14 @@ async def test_replaced_name_is_never_missing_during_settling(cluster, one, two)
         )
         return result
 
-    for saves_again in (False, True):
-        await save_by_rename(one, b"online")
-        one.line.cut()
-        await one.write_file(f"first {saves_again}", b"settled before the others")
-        await save_by_rename(one, b"offline")
-        one.line.txn = watched_txn
-        if saves_again:
-            before_next_change(one, lambda: save_by_rename(one, b"again"))
-        one.line.heal()
-        await cluster.settle()
-        one.line.txn = execute
-        await cluster.check()
-        assert seen and all(seen)
-        assert await two.read_file("last.pt") == (b"again" if saves_again else b"offline")
+    await save_by_rename(one, b"online")
+    one.line.cut()
+    await one.write_file("first", b"settled before the others")
+    await save_by_rename(one, b"offline")
+    one.line.txn = watched_txn
+    one.line.heal()
+    await cluster.settle()
+    one.line.txn = execute
+    await cluster.check()
+    assert seen and all(seen)
+    assert await two.read_file("last.pt") == b"offline"

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from replicator.cluster.names import trimming
-from replicator.cluster.names.cluster_metadata import UNUSED_S, ClusterMetadata
+from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.records import name_key
 from tests.benchmarks.many_names import fill_etcd, until_published
 from tests.cluster.simulation.growth import REST_S
@@ -119,7 +119,6 @@ def test_a_name_from_after_the_restore_is_not_deleted(monkeypatch):
 
 
 def test_directories_removed_from_a_large_parent_are_forgotten(monkeypatch):
-    monkeypatch.setattr("replicator.cluster.names.name_reader.MAX_KEPT_NAMES", 2)
     monkeypatch.setattr(trimming, "MAX_DELETED", 0)
 
     async def story(cluster):
@@ -129,7 +128,7 @@ def test_directories_removed_from_a_large_parent_are_forgotten(monkeypatch):
         removed = await reader.stat("runs/removed")
         kept = await reader.stat("runs/kept1/empty")
         await reader.stat("runs/removed/empty")
-        await cluster.sleep(UNUSED_S + 10)
+        await cluster.sleep(10)
         await writer.remove("runs/removed")
         await cluster.sleep(2 * REST_S)
         index, cache = reader.parts.vfs.index, reader.parts.cluster.names.metadata.cache

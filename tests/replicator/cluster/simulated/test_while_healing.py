@@ -5,7 +5,6 @@ import errno
 import pytest
 import trio
 
-from fs.safety_times import HEALING_S
 from fs.types import Op
 from mount.node.cluster import names
 from tests.support.virtual.cluster import LEASE_S, run
@@ -72,30 +71,6 @@ def test_the_ranks_of_a_save_share_its_directory(seed):
         assert sorted(await d.listdir("run/step_3")) == ["n02.pt", "n03.pt"]
 
     run(story, seed=seed, has_store=True)
-
-
-def test_a_lone_survivor_saves_at_once():
-    async def story(cluster):
-        a, b, c = [await cluster.add() for _ in range(3)]
-        await c.write("run/step_1/model.pt", DATA)
-        await lose_quorum(cluster, [a, b], [c])
-        assert await duration_s(c.write("run/step_2/model.pt", DATA)) < 2 * LEASE_S
-
-    run(story, has_store=True)
-
-
-@pytest.mark.parametrize("has_store", [True, False])
-def test_saves_wait_once_and_only_for_a_cluster_that_can_heal(has_store):
-    async def story(cluster):
-        a, b, c, d = [await cluster.add() for _ in range(4)]
-        await c.write("run/step_1/model.pt", DATA)
-        await lose_quorum(cluster, [a, b], [c, d], for_s=10 * HEALING_S)
-        assert await duration_s(c.write("run/last.pt", DATA)) < 2 * LEASE_S
-        waited_s = await duration_s(c.write("run/step_2/model.pt", DATA))
-        assert waited_s == pytest.approx(HEALING_S if has_store else 0, abs=2 * LEASE_S)
-        assert await duration_s(c.write("run/step_3/model.pt", DATA)) < 1
-
-    run(story, has_store=has_store)
 
 
 @pytest.mark.parametrize("fault", ["cut", "freeze"])
