@@ -163,9 +163,7 @@ def test_write_waits_for_the_truncation_of_a_killed_process():
             await interrupts.run()
 
     refused, resumed = [], []
-    interrupts = Interrupts(
-        lambda *_: None, refused.append, lambda one, _: resumed.append(one), is_job=True
-    )
+    interrupts = Interrupts(lambda *_: None, refused.append, lambda one, _: resumed.append(one))
     with subprocess.Popen(["sleep", "600"]) as killed:
         killed.kill()
         interrupts.begin(2, request(protocol.SETATTR, 2, 7, killed.pid))

@@ -99,12 +99,12 @@ class Cluster:
         settings |= {"node": name} if settings["cluster"] else {"insecure_loopback": False}
         run_dir = self._directory / str(len(self.nodes))
         node = Node(name, run_dir, msgspec.convert(settings, Settings), self.network, self.nursery)
+        mount = RunDir(run_dir.name, run_dir.parent)
+        run_dir.mkdir()
         if self.is_job:
-            job = RunDir(run_dir.name, run_dir.parent)
-            run_dir.mkdir()
-            job.job_mark.touch()
-            origins = dict.fromkeys(settings, "the test")
-            active.save_for_mount(job, LoadedSettings(node._settings, origins, None, []))
+            mount.job_mark.touch()
+        origins = dict.fromkeys(settings, "the test")
+        active.save_for_mount(mount, LoadedSettings(node._settings, origins, None, []))
         self.nodes.append(node)
         self.trace("mount", name)
         await node.mount()

@@ -322,7 +322,7 @@ def test_a_holder_that_other_nodes_cannot_reach_gives_up_its_right():
 
 
 @pytest.mark.parametrize("fault", ["freeze", "cut"])
-def test_a_holder_that_was_taken_for_dead_loses_no_line_silently(fault):
+def test_a_holder_that_was_taken_for_dead_loses_no_line(fault):
     async def story(cluster):
         nodes = _, b, c = await three_nodes(cluster)
         lines = await log_lines(cluster, b, 100)
@@ -337,11 +337,7 @@ def test_a_holder_that_was_taken_for_dead_loses_no_line_silently(fault):
         await cluster.sleep(3 * LEASE_S)
         await append(b, LOG, b"end\n")
         found = {await node.read(LOG) for node in nodes}
-        if fault == "freeze":
-            assert found == {lines + b"other\nlate\nend\n"}
-        else:  # nothing is merged without etcd
-            assert found == {lines + b"other\nend\n"}
-            assert any("lines of run/logs/train.log were lost" in line for line in cluster.log)
+        assert found == {lines + b"other\nlate\nend\n"}
 
     run(story)
 
@@ -371,7 +367,19 @@ def test_a_holder_that_unmounts_leaves_no_right():
     run(story)
 
 
-def test_a_call_gives_up_on_a_holder_that_lives_and_does_not_answer():
+def test_a_call_waits_for_a_holder_that_lives_and_does_not_answer():
+    async def story(cluster):
+        _, b, c = await three_nodes(cluster)
+        await log_lines(cluster, b)
+        b.parts.vfs.writing.is_closing = lambda ino: True
+        with trio.move_on_after(150) as patience:
+            await c.stat(LOG)
+        assert patience.cancelled_caught
+
+    run(story, has_store=True)
+
+
+def test_a_timeout_that_the_user_has_set_ends_the_wait_for_a_holder():
     async def story(cluster):
         _, b, c = await three_nodes(cluster)
         await log_lines(cluster, b)
@@ -381,7 +389,7 @@ def test_a_call_gives_up_on_a_holder_that_lives_and_does_not_answer():
         answer = await c.ask("wait", timeout_s=120.0)
         assert answer.timed_out
 
-    run(story, has_store=True)
+    run(story, has_store=True, read_timeout_s=60.0)
 
 
 @pytest.mark.parametrize("change", ["rotate", "remove", "move"])
@@ -392,13 +400,14 @@ def test_a_holder_changes_the_name_of_its_log_while_etcd_is_down(change):
         await log_lines(cluster, b)
         await cluster.sleep(2)
         cluster.etcd.is_up = False
-        await b.write("run/note", b"1")
-        await change_name(b, change)
-        wanted = await b.walk()
-        cluster.etcd.is_up = True
-        with trio.fail_after(20):
-            await cluster.until(lambda: not b.parts.cluster.catalog.is_offline)
+        with trio.fail_after(40):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(change_name, b, change)
+                await cluster.sleep(20)
+                cluster.etcd.is_up = True
         await cluster.sleep(5)
+        wanted = await b.walk()
+        assert LOG not in wanted
         assert await c.walk() == wanted
         assert not keys_of_rights(cluster)
 

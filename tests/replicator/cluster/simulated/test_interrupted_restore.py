@@ -9,7 +9,8 @@ from tests.support.virtual.cluster import run
 
 
 @pytest.mark.parametrize("outage_s", [1, 10], ids=["lost answer", "outage"])
-def test_an_interrupted_restore_continues_at_once(outage_s):
+@pytest.mark.parametrize("is_job", [False, True], ids=["mount", "job"])
+def test_an_interrupted_restore_continues_at_once(outage_s, is_job):
     async def story(cluster):
         def history():
             found = cluster.etcd.model.between(HISTORY_KEY, HISTORY_KEY + b"\0")
@@ -22,6 +23,7 @@ def test_an_interrupted_restore_continues_at_once(outage_s):
                 interrupted.set()
             return result
 
+        cluster.is_job = is_job
         node = await cluster.add()
         await node.write("f", b"data")
         await cluster.sleep(5)

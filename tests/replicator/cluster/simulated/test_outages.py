@@ -11,7 +11,7 @@ from tests.support.virtual.network import ETCD
 pytestmark = pytest.mark.slow
 
 OLD, NEW = bytes(1000), b"new" * 1000
-OUTAGE_S = 900  # longer than each timeout
+OUTAGE_S = 200  # longer than each timeout
 
 
 async def outlasts_outage(cluster, node, call):

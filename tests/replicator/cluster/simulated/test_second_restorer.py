@@ -37,7 +37,7 @@ async def state_of(node):
 
 
 @pytest.mark.parametrize("change", [rename, rename_over, replace, rewrite, chmod, create])
-def test_a_late_read_undoes_no_change_of_the_outage(change):
+def test_an_earlier_restorer_undoes_no_change_that_it_has_not_read(change):
     async def story(cluster):
         writer = await cluster.add()
         await cluster.elected()
@@ -47,12 +47,12 @@ def test_a_late_read_undoes_no_change_of_the_outage(change):
             await writer.write(f"d/{name}", name.encode())
         await writer.listdir("d")
         await cluster.sleep(2)
-        writer.cut(ETCD)
         await reader.write("of the reader", b"")  # raises the revision
         assert await reader.stat("d/new") is None
         await reader.listdir("d")
         await change(writer)
         tree, mode = await state_of(writer)
+        writer.cut(ETCD)
         await reader.chmod("of the reader", 0o600)
         cluster.etcd.lose_data()
         writer.heal()

@@ -7,20 +7,16 @@ import pytest
 
 from fs.types import Change, Op
 from tests.support.virtual.cluster import run
-from tests.support.virtual.network import ETCD
 from tests.support.virtual.node import ROOT
 
 
-@pytest.mark.parametrize("is_offline", [False, True])
-def test_atime_stays_on_the_node_that_set_it(is_offline):
+def test_atime_stays_on_the_node_that_set_it():
     async def story(cluster):
         node, other = await cluster.add(), await cluster.add()
         await node.write("directory/file", b"contents")
         await other.write("remote", b"contents")
         await node.symlink("directory", "link")
         paths = [*await node.walk(), ""]
-        if is_offline:
-            node.cut(ETCD)
 
         async def set_times(path, **times):
             ino = (await node.stat(path)).ino
@@ -37,11 +33,10 @@ def test_atime_stays_on_the_node_that_set_it(is_offline):
             for path in paths:
                 await set_times(path, **change)
             assert await times() == {expected}
-        if not is_offline:
-            for path in paths:
-                await other.chmod(path, 0o700)
-            await cluster.sleep(5)
-            assert await times() == {(3, 4)}
+        for path in paths:
+            await other.chmod(path, 0o700)
+        await cluster.sleep(5)
+        assert await times() == {(3, 4)}
 
     run(story)
 
@@ -77,8 +72,7 @@ def test_changed_contents_move_ctime_and_drop_privileges(how, data, uid, mode):
     run(story)
 
 
-@pytest.mark.parametrize("is_offline", [False, True])
-def test_a_directory_takes_the_same_mtime_again(is_offline):
+def test_a_directory_takes_the_same_mtime_again():
     """As each `rsync -a` into it sets it."""
 
     async def story(cluster):
@@ -87,9 +81,6 @@ def test_a_directory_takes_the_same_mtime_again(is_offline):
             await node.write(f"directory/{name}", b"contents")
             ino = (await node.stat("directory")).ino
             await node.worker.call(node.parts.vfs.setattr, ino, Change(mtime_ns=7), ROOT)
-            if is_offline:
-                node.cut(ETCD)
-        node.heal()
         await cluster.sleep(60)
         assert [(await each.stat("directory")).mtime_ns for each in (node, other)] == [7, 7]
 

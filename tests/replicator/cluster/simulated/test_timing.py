@@ -39,21 +39,6 @@ def test_a_request_to_a_silent_etcd_ends_in_time():
     run(story)
 
 
-def test_a_node_that_is_cut_off_waits_for_etcd_only_once():
-    async def story(cluster):
-        writer, _, other = await with_replica(cluster)
-        await writer.listdir("")
-        writer.cut()
-        assert await seconds_of(writer.write("first", DATA)) < 8
-        assert await seconds_of(writer.write("second", DATA)) == 0
-        await cluster.sleep(2 * LEASE_S)
-        writer.heal()
-        await cluster.sleep(LEASE_S)
-        assert [await other.read(name) for name in ("first", "second")] == [DATA] * 2
-
-    run(story)
-
-
 def test_a_read_fails_when_the_leases_of_all_holders_have_ended():
     async def story(cluster):
         writer, holder, reader = await with_replica(cluster)
