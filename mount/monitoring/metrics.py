@@ -65,12 +65,12 @@ tier_sent_bytes_total sent_bytes Bytes sent to the store.
 tier_received_bytes_total received_bytes Bytes received from the store.
 """
 _CLUSTER = """
-etcd_up etcd_up 1 if etcd answers; 0 if this node works offline.
+etcd_up etcd_up 1 if etcd answers; 0 if calls wait for it.
 etcd_requests_total etcd_requests Requests to etcd.
 etcd_sent_bytes_total etcd_sent_bytes Bytes sent to etcd.
-outbox_changes waiting Changes made offline and not yet written to etcd.
+outbox_changes waiting Changes that this node still has to restore in etcd.
 outbox_oldest_seconds waiting_s Age of the oldest change not yet written to etcd.
-conflicts_total conflicts Name conflicts found when merging changes made during an etcd outage.
+conflicts_total conflicts Name conflicts found when restoring what etcd had lost.
 members members Live nodes in the cluster.
 replication_lag_bytes to_copy_bytes Bytes that this node still has to copy from other nodes.
 replication_lag_files to_copy_files Files that this node still has to copy from other nodes.

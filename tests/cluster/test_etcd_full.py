@@ -63,13 +63,18 @@ def test_saves_succeed_while_etcd_fills_up(
         with pytest.raises(OutOfSpace):
             trio.run(fill_etcd, -QUOTA_BYTES)
         wait_until(lambda: mount.status()["cluster"]["etcd"] == "full", "the alarm")
-        in_child(lambda: (mount.path / "other/later").write_text("x"), uid=OTHER)
+        with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
+            (mount.path / "other/later").write_text("x")
+        (mount.path / "greedy/0").unlink()
+        assert "0" not in os.listdir(mount.path / "greedy")
         shown = mount.cli("status").stdout
         assert "etcd is out of space" in shown
         assert REMEDY in " ".join(shown.split())
         assert "etcd is unreachable" not in shown + mount.log()
         follow_remedy(etcd)
         wait_until(lambda: mount.status()["cluster"]["etcd"] == "reachable", "the end of the alarm")
+        (mount.path / "other/later").write_text("x")
+        assert not (mount.path / "greedy/0").exists()
         nodes.agree(within_s=DEADLINE_S)
     finally:
         etcd.close()

@@ -66,9 +66,7 @@ def test_metrics_show_lost_nodes_and_etcd_outages(nodes_own_etcd: NodeMaker) -> 
     assert "on fewer nodes than configured" in shown
     assert "on 1 of 2 nodes (a)" in shown
     nodes_own_etcd.etcd.kill()
-    (one.path / "h").write_text("h")
     wait_until(lambda: Scrape.of(one).value("ckptfs_etcd_up") == 0, "the outage is noticed")
-    assert Scrape.of(one).value("ckptfs_outbox_changes") > 0
 
 
 def test_dashboard_is_up_to_date_and_well_formed() -> None:

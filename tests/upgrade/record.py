@@ -96,19 +96,6 @@ def cluster(site: Site) -> None:
             mount.run("umount", "--no-drain", check=False)
 
 
-def offline(site: Site) -> None:
-    """Two nodes have no store, and node a has changes that etcd does not know."""
-    a, b = (site.mount(name, "cluster") for name in "ab")
-    fill(a.path)
-    a.run("wait", "--until", "replicated")
-    describe(a.path)
-    site.etcd.members[0].kill()
-    change(a.path)
-    for mount in (a, b):
-        mount.run("umount", "--no-drain", check=False)
-    site.etcd.members[0].again()
-
-
 def job(site: Site) -> None:
     """A job has saved on node b and ended. The store does not complete a multipart upload."""
     script = (
@@ -139,7 +126,7 @@ def main() -> None:
         def new_site():
             return contextlib.closing(Site(rgw, etcd, Path(tempfile.mkdtemp(dir=base)), (command,)))
 
-        for scenario in (killed, disk, s3, directory, pending, cluster, offline, job):
+        for scenario in (killed, disk, s3, directory, pending, cluster, job):
             if (path := folder / f"{scenario.__name__}.xz").exists():
                 continue
             with new_site() as site:

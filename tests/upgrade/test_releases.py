@@ -78,7 +78,7 @@ def test_stopped_cluster_with_pending_uploads(site, release):
     assert describe(alone.path, from_store=True) == expected(fill, change, save, from_store=True)
 
 
-@each_release
+@pytest.mark.parametrize("release", mostly_long(releases_with("offline"), OLDEST, "218d8e6"))
 def test_replicas_and_offline_changes(site, release):
     site.restore(release, "offline")
     new = site.mount("c", "cluster")

@@ -5,6 +5,7 @@ import shutil
 import signal
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import trio
 from replicator.cluster.etcd import Etcd, Kv, Txn, below
 from replicator.cluster.schema import prefix_of
 from tests.cluster.conftest import NodeMaker
-from tests.cluster.namespace.test_offline import Pair
+from tests.cluster.namespace.test_outage import Pair
 from tests.cluster.replication.test_copies import cluster_of, wait_replicated
 from tests.support.services.etcd import EtcdCluster
 from tests.support.tiers import only_long
@@ -96,10 +97,14 @@ def test_lost_files_that_are_changed_before_the_restore_stay(pair: Pair) -> None
     (pair.a / "protected").write_bytes(saved["protected"])
     pair.agree()
     pair.stop_etcd()
-    (pair.a / "temporary").rename(pair.a / "renamed")
-    (pair.a / "protected").chmod(0o400)
-    shutil.rmtree(pair.etcd.members[0].data)
-    pair.restart_etcd()
+    with ThreadPoolExecutor() as pool:
+        changes = [
+            pool.submit((pair.a / "temporary").rename, pair.a / "renamed"),
+            pool.submit((pair.a / "protected").chmod, 0o400),
+        ]
+        shutil.rmtree(pair.etcd.members[0].data)
+        pair.restart_etcd()
+    assert [change.exception() for change in changes] == [None, None]
     assert pair.agree(saved).keys() == saved.keys()
 
 
@@ -202,9 +207,10 @@ def test_invalid_history_id_in_etcd_deletes_no_files(pair: Pair, tmp_path: Path)
     assert (pair.b / "new").read_text() == "newer than the backup"
     restore_snapshot(pair.etcd, tmp_path / "backup", is_raised=False)
     time.sleep(5.0 + 2)
-    for path in (pair.a, pair.b):
-        assert (path / "new").read_text() == "newer than the backup"
-    etcdctl("del", name)
+    with ThreadPoolExecutor() as pool:
+        texts = [pool.submit((path / "new").read_text) for path in (pair.a, pair.b)]
+        etcdctl("del", name)
+    assert [text.result() for text in texts] == ["newer than the backup"] * 2
     for mount in (pair.one, pair.two):
         wait_until(lambda m=mount: cluster_of(m)["etcd"] == "reachable", "etcd is restored")
     pair.agree({"new": b"newer than the backup"})

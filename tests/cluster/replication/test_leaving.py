@@ -63,27 +63,6 @@ def test_last_node_cannot_be_drained(nodes: NodeMaker) -> None:
     assert (one.path / "only").read_bytes() == b"only"
 
 
-def test_files_changed_during_an_etcd_outage_block_a_drain(nodes_own_etcd: NodeMaker) -> None:
-    etcd = nodes_own_etcd.etcd
-    one, two = map(nodes_own_etcd.add, "ab")
-    (one.path / "f").write_bytes(b"old")
-    wait_replicated(one.path, mount=one)
-    etcd.kill()
-    (one.path / "f").write_bytes(b"changed")  # b has the old version
-    (one.path / "g").write_bytes(b"new")
-    assert state(one.path / "f") == state(one.path / "g") == "local"
-    result = one.cli("whatif", str(one.path), "--lose", "a", check=False)
-    assert "2 files" in result.stdout
-    done = one.cli("drain", str(one.path), "--timeout", "1s", check=False)
-    assert done.returncode == EXIT_NOT_DURABLE
-    assert "2 files are on no other node" in done.stderr
-    etcd.again()
-    wait_until(lambda: os.path.exists(two.path / "g"), "the end of the outage")
-    one.cli("drain", str(one.path), "--timeout", DEADLINE)
-    assert (two.path / "f").read_bytes() == b"changed"
-    assert (two.path / "g").read_bytes() == b"new"
-
-
 def test_sigterm_drains_within_the_grace_period(nodes: NodeMaker) -> None:
     nodes.settings = "stop_grace_s = 20.0\nreplicas = 0\n"
     one, two = map(nodes.add, "ab")

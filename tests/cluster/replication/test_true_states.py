@@ -32,27 +32,6 @@ def test_holder_verifies_a_replica_at_its_first_open(nodes):
         (two.path / "hopeless").read_bytes()
 
 
-def test_checkpoint_saved_before_an_outage_is_found(nodes_own_etcd):
-    nodes_own_etcd.settings = "read_timeout_s = 5.0\n"
-    follower, writer, reader = (nodes_own_etcd.add(name).path / "run" for name in "abc")
-    (writer / "step_1").mkdir(parents=True)
-    (writer / "latest").write_text("step_1")
-    assert sorted(os.listdir(reader)) == ["latest", "step_1"]
-    nodes_own_etcd.agree()
-    (writer / "step_2").mkdir()
-    (writer / "step_2/model.pt").write_text("weights")
-    (writer / "step_1").rmdir()
-    (writer / "latest").write_text("step_2")
-    assert (follower / "latest").read_text() == "step_2"
-    nodes_own_etcd.etcd.kill()
-    assert (reader / (reader / "latest").read_text() / "model.pt").read_text() == "weights"
-    assert sorted(os.listdir(reader)) == ["latest", "step_2"]
-    assert not (reader / "step_3").exists()
-    (reader / "step_3").mkdir()
-    (reader / "step_3/model.pt").write_text("saved alone")
-    assert os.listdir(reader / "step_3") == ["model.pt"]
-
-
 def test_sigterm_to_all_nodes_uploads_the_newest_save(nodes, store):
     nodes.settings = '[[rules]]\npath = "**"\npersist = "every 30m"\n'
     nodes.options = "--durable", f"file://{store}"

@@ -205,9 +205,14 @@ def test_the_survivor_of_two_mounts_reads_everything(dead, replicas, monkeypatch
         await writer.ask("wait")
         writer.power_off()
         cluster.etcd.is_up = False
+        cluster.nursery.start_soon(heal, cluster)
         assert await survivor.read("run/step_2/model.pt") == DATA[1:]
         assert await survivor.read("before/step_1.pt") == DATA
         assert await survivor.listdir("run") == ["step_2/"]
+
+    async def heal(cluster):
+        await cluster.sleep(110)
+        cluster.etcd.is_up = True
 
     monkeypatch.setattr(names, "runs_etcd", lambda settings: True)
     run(story, has_store=True, replicas=replicas)

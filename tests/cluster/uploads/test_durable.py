@@ -617,18 +617,15 @@ def test_uploads_continue_after_an_etcd_outage(nodes_own_etcd: NodeMaker, store:
     (one.path / "before").write_bytes(b"before")
     wait_durable(two)
     etcd.kill()
-    for mount in (one, two):
-        (mount.path / f"of-{mount.name}").write_bytes(os.urandom(MIB))
-    (one.path / "before").write_bytes(b"written meanwhile")
-    time.sleep(3)
-    assert objects(store) == {"before": b"before"}
-    for mount in (one, two):
-        assert "file is uploaded" not in mount.cli("status", str(mount.path), check=False).stdout
-    etcd.again()
-    wanted = {
-        f"of-{mount.name}": (mount.path / f"of-{mount.name}").read_bytes() for mount in (one, two)
-    }
-    wanted["before"] = b"written meanwhile"
+    wanted = {"of-a": os.urandom(MIB), "of-b": os.urandom(MIB), "before": b"written meanwhile"}
+    with ThreadPoolExecutor() as pool:
+        for mount, (name, data) in zip((one, two, one), wanted.items(), strict=True):
+            pool.submit((mount.path / name).write_bytes, data)
+        try:
+            time.sleep(3)
+            assert objects(store) == {"before": b"before"}
+        finally:
+            etcd.again()
     wait_until(lambda: objects(store) == wanted, "uploads of the saved files")
     for mount in (one, two):
         wait_durable(mount)
