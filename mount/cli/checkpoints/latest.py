@@ -5,6 +5,7 @@ import errno
 import os
 import secrets
 import stat
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -13,7 +14,6 @@ import click
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import (
-    OFFLINE,
     RUN_DIRECTORIES,
     TIERS,
     Checkpoint,
@@ -44,6 +44,7 @@ from mount.system.exit_status import EXIT_CANNOT_TELL, EXIT_FAILED
 
 # directories and entries that are listed at most: beside a checkpoint, and before the answer that there is no save
 NEAR_SEARCH, FULL_SEARCH = (RUN_DIRECTORIES, 1000), (1000, 50_000)
+RETRY_S = 0.5
 
 
 class _Newest(NamedTuple):
@@ -165,16 +166,18 @@ def _find_newest(
     """Returns the newest complete checkpoint. Raises CkptfsError, OSError."""
     store = ask_store(run, relative)
     say_warnings(() if quiet else store.warnings())
-    checkpoints = Directory(
-        run,
-        relative,
-        after_recovery=True,
-        to_load=tier is None,
-        on_progress=on_progress,
-        damaged=store.damaged,
-    )
-    if checkpoints.is_offline and not quiet:
-        say_remark(f"warning: {OFFLINE}")
+    while True:
+        checkpoints = Directory(
+            run,
+            relative,
+            after_recovery=True,
+            to_load=tier is None,
+            on_progress=on_progress,
+            damaged=store.damaged,
+        )
+        if not checkpoints.is_offline:  # else other nodes may have newer files
+            break
+        time.sleep(RETRY_S)
 
     def is_usable(checkpoint: Checkpoint) -> bool:
         why, safety = "" if checkpoint.is_unknown else checkpoint.problem, checkpoint.safety

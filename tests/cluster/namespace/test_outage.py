@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -99,6 +100,20 @@ def test_calls_wait_for_etcd_and_get_true_answers(pair: Pair, start) -> None:
     assert answers == list(lines.values())
     assert (pair.a / "other/new").read_text() == "text"
     assert not any("waited" in line for line in pair.two.status()["warnings"])
+
+
+def test_latest_waits_for_etcd(pair: Pair) -> None:
+    (pair.a / "step_1.pt").write_text("weights")
+    assert pair.two.cli("latest", str(pair.b)).stdout == f"{pair.b}/step_1.pt\n"
+    (pair.a / "step_2.pt").write_text("weights")
+    pair.stop_etcd()
+    with ThreadPoolExecutor(1) as pool:
+        latest = pool.submit(pair.two.cli, "latest", str(pair.b))
+        try:
+            wait_until(lambda: "waits for etcd" in pair.two.log(), "the command waits")
+        finally:
+            pair.restart_etcd()
+    assert (latest.result().stdout, latest.result().stderr) == (f"{pair.b}/step_2.pt\n", "")
 
 
 def test_a_signal_ends_a_wait(pair: Pair, start) -> None:

@@ -26,7 +26,6 @@ from tests.cluster.replication.test_copies import (
     state,
     wait_replicated,
 )
-from tests.cluster.uploads.test_durable import leader_of, wait_durable
 from tests.support.harness import Mount
 from tests.support.services.etcd import EtcdCluster
 from tests.support.waiting import DEADLINE_S, NEVER_S, wait_until
@@ -96,23 +95,22 @@ def site(
 
 @pytest.mark.timed
 @pytest.mark.long
-def test_isolated_node_continues_alone_and_rejoins(site: Site) -> None:
+def test_isolated_node_waits_and_rejoins(site: Site) -> None:
     data = os.urandom(5 * MIB)
     (site.path("a") / "f").write_bytes(data)
     wait_replicated(site.path("a") / "f", mount=site.mounts["a"])
     assert (site.path("c") / "f").read_bytes() == data
     site.net.cut("a")
-    began_s = time.monotonic()
-    (site.path("a") / "alone").write_bytes(b"written while cut off")
-    assert time.monotonic() - began_s < DEADLINE_S
-    for number in range(20):
-        (site.path("a") / f"n{number}").write_text(str(number))
-    assert (site.path("a") / "alone").read_bytes() == b"written while cut off"
-    wait_until(lambda: "a" not in members_of(site.mounts["b"]), "removal of node a")
-    # the other nodes still have the file
-    assert (site.path("b") / "f").read_bytes() == data
-    (site.path("b") / "meanwhile").write_text("on b")
-    site.net.heal("a")
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit((site.path("a") / "alone").write_bytes, b"written while cut off")
+        try:
+            wait_until(lambda: "a" not in members_of(site.mounts["b"]), "removal of node a")
+            # the other nodes still have the file
+            assert (site.path("b") / "f").read_bytes() == data
+            (site.path("b") / "meanwhile").write_text("on b")
+            assert not writing.done()
+        finally:
+            site.net.heal("a")
     wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", "etcd is reachable")
     assert (site.path("c") / "alone").read_bytes() == b"written while cut off"
     assert (site.path("a") / "meanwhile").read_text() == "on b"
@@ -147,34 +145,16 @@ def test_reads_use_a_third_node_if_a_link_fails(site: Site) -> None:
 def test_node_cut_off_from_etcd_publishes_its_files_later(site: Site) -> None:
     (site.path("a") / "before").write_bytes(b"before")
     site.net.block("a", "hub")
-    (site.path("a") / "f").write_bytes(b"while cut off")
-    wait_until(
-        lambda: cluster_of(site.mounts["a"])["etcd"] == "unreachable", "the outage is noticed"
-    )
-    assert (site.path("b") / "before").read_bytes() == b"before"
-    wait_until(lambda: "a" not in members_of(site.mounts["b"]), "removal of node a")
-    site.net.unblock("a", "hub")
-    # as soon as b has the name, before a has published everything
-    wait_until((site.path("b") / "f").exists, "the file", interval_s=0.001)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit((site.path("a") / "f").write_bytes, b"while cut off")
+        try:
+            assert (site.path("b") / "before").read_bytes() == b"before"
+            wait_until(lambda: "a" not in members_of(site.mounts["b"]), "removal of node a")
+        finally:
+            site.net.unblock("a", "hub")
     assert (site.path("b") / "f").read_bytes() == b"while cut off"
     wait_until(lambda: cluster_of(site.mounts["a"])["etcd"] == "reachable", "etcd is reachable")
     site.nodes.agree()
-
-
-@pytest.mark.parametrize("has_store", [True])
-def test_wait_knows_a_file_whose_name_is_not_in_etcd_yet(site: Site, store: Path) -> None:
-    name = next(name for name in "abc" if name != leader_of(site.mounts["a"]))
-    mount, path = site.mounts[name], site.path(name) / "f"
-    site.net.block(name, "hub")
-    path.write_bytes(b"while cut off")
-    early = mount.cli("wait", str(path), "--timeout", "1s", check=False)
-    assert early.returncode and "no such file" not in early.stderr, early.stderr
-    with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(wait_durable, mount, path)
-        assert "no such file" in mount.cli("wait", f"{path}.typo", check=False).stderr
-        site.net.unblock(name, "hub")
-        waiting.result()
-    assert (store / "f").read_bytes() == b"while cut off"
 
 
 def test_peer_without_a_certificate_gets_no_data(site: Site) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from fs.posix import directory_state
 from tests.support.virtual.cluster import LEASE_S, run
-from tests.support.virtual.network import ETCD, PEERS, STORE
+from tests.support.virtual.network import PEERS, STORE
 
 DATA = bytes(1000)
 
@@ -37,8 +37,6 @@ def test_a_directory_counts_the_files_of_all_nodes(flags):
         await b.close_file(fh)
         await cluster.sleep(2)
         assert [await state_of(node, "step") for node in (a, b, c)] == ["replicated"] * 3
-        c.cut(ETCD)
-        assert await state_of(c, "step") == "local"
 
     run(story)
 

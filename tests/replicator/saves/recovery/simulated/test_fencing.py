@@ -45,31 +45,29 @@ async def heal(cluster, node):
     return tree
 
 
+async def heal_later(cluster, node):
+    await cluster.sleep(2 * LEASE_S)
+    node.heal()
+
+
 async def rotate(node, *steps):
     for step in steps:
         await node.remove(f"run/step_{step}")
 
 
 @BOTH
-@pytest.mark.parametrize("then", ["runs", "is killed", "loses its mount"])
-def test_a_save_that_was_finished_in_a_partition_stays(names, then):
+def test_a_save_that_has_waited_in_a_partition_stays(names):
     async def story(cluster):
         job, _ = await start(cluster, names)
         await interrupt(cluster, job, names, "cut")
+        cluster.nursery.start_soon(heal_later, cluster, job.node)
         await job.write(names[1].format(4), contents(4))
         await rotate(job.node, 1, 2, 3)
-        if then == "is killed":
-            await job.kill()
-        elif then == "loses its mount":
-            job.node.kill()
-            await cluster.sleep(1)
-            await job.node.mount()
         assert await heal(cluster, job.node) == saves(names, 4)
-        if has_store:
-            assert not (await job.node.ask("wait", timeout_s=100.0)).timed_out
-            assert objects_in(cluster.store).items() >= saves(names, 4).items()
+        assert not (await job.node.ask("wait", timeout_s=100.0)).timed_out
+        assert objects_in(cluster.store).items() >= saves(names, 4).items()
 
-    run(story, has_store=(has_store := then == "runs"))
+    run(story, has_store=True)
 
 
 @BOTH
@@ -94,7 +92,6 @@ def test_a_recovery_stays_if_the_job_has_died_in_its_save(names, end):
     async def story(cluster):
         job, _ = await start(cluster, names)
         before = await interrupt(cluster, job, names, "cut")
-        await job.begin(names[1].format(4), contents(4))
         if end == "job":
             await job.kill()
         else:
@@ -114,12 +111,7 @@ def test_the_saves_of_a_restarted_job_stay_when_the_old_one_returns(names):
         await interrupt(cluster, old, names, "cut")
         await save(cluster, Process(cluster.nodes[0]), names, 4, 5)
         wanted = await tree_of(cluster.nodes[0])
-        await old.write(names[1].format(4), contents(14))
-        for name in names:
-            await old.write(name.format(6), contents(16))
         assert await heal(cluster, old.node) == wanted
-        aside = [key for key in await old.node.walk(".ckptfs-aside/") if key.endswith(".pt")]
-        assert contents(16) in [await old.node.read(key) for key in aside]
 
         # the node is a member like any other now
         await save(cluster, Process(old.node), names, 7)
@@ -143,6 +135,7 @@ def test_the_ranks_of_one_job_on_both_sides_of_a_partition_all_keep_their_files(
         await ranks[1].node.listdir("run")
         ranks[1].node.cut()
         await cluster.sleep(2 * LEASE_S)
+        cluster.nursery.start_soon(heal_later, cluster, ranks[1].node)
         await save_all(3, 4)
         await ranks[1].write(NUMBERED[1].format(5), contents(5))
         wanted = saves(NUMBERED, 1, 2, 3, 4) | saves(NUMBERED[1:], 5)

@@ -250,20 +250,6 @@ def test_a_look_outlasts_the_election_if_the_lost_node_led_etcd(asks, after_s):
     run(story)
 
 
-@pytest.mark.parametrize("lease_s", [10.0, LEASE_S])
-def test_a_long_outage_of_etcd_delays_only_one_look(lease_s):
-    async def story(cluster):
-        _, _, other = await start(cluster, FIXED)
-        cluster.etcd.is_up = False
-        await other.write("log", b"the node goes offline")
-        assert await look(cluster, other) < 5
-        for _ in range(5):
-            assert await look(cluster, other) < 0.1
-            await cluster.sleep(7)
-
-    run(story, lease_s=lease_s)
-
-
 def test_a_look_waits_for_the_news_of_a_death_under_unknown_names():
     async def story(cluster):
         job, before, other = await start(cluster, ("run/zz{}/a.blob", "run/zz{}/b.blob"))

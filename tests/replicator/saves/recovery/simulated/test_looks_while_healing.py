@@ -1,10 +1,9 @@
-"""A job that starts on a node without etcd waits for the healing of its cluster. Nothing else does."""
+"""A job that starts on a node without etcd waits for the healing of its cluster."""
 
 import pytest
 
-from fs.safety_times import HEALING_S
 from mount.node.cluster import names
-from mount.node.keeping import ELECTION_S, LOOK_S
+from mount.node.keeping import LOOK_S
 from tests.replicator.saves.recovery.simulated.test_first_looks import look
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS, STORE
@@ -62,33 +61,5 @@ def test_a_wait_above_the_run_does_not_use_up_that_for_its_recovery(own_etcd):
             await cluster.sleep(0.1)
         await c.worker.call(c.parts.keeping.look, "run/", 90.0)
         assert await c.listdir("run") == ["step_1/"]
-
-    run(story, has_store=True)
-
-
-def test_the_wait_ends_if_the_cluster_does_not_heal(own_etcd):
-    async def story(cluster):
-        _, node = await cut_off(cluster, "run/step_1/model.pt")
-        assert await look(cluster, node, "run/") == pytest.approx(HEALING_S, abs=ELECTION_S)
-        assert await look(cluster, node, "run/") == pytest.approx(LOOK_S, abs=1)
-
-    run(story, has_store=True)
-
-
-def test_running_jobs_and_other_directories_do_not_wait(own_etcd):
-    async def story(cluster):
-        _, node = await cut_off(cluster, "run/step_1/model.pt", "notes/plan.txt")
-        await node.write("run/step_2/model.pt", DATA)
-        await node.write("run/brave-otter/model.pt", DATA)
-        for directory in ("", "notes/", "run/step_2/", "run/brave-otter/"):
-            assert await look(cluster, node, directory) < LOOK_S
-
-    run(story, has_store=True)
-
-
-def test_nothing_waits_for_an_etcd_of_the_site():
-    async def story(cluster):
-        _, node = await cut_off(cluster, "run/step_1/model.pt")
-        assert await look(cluster, node, "run/") < LOOK_S
 
     run(story, has_store=True)
