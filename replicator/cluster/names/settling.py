@@ -1,4 +1,4 @@
-"""Settles the changes that this node has and etcd lacks, as after a restore. Compares states, and replays no operations.
+"""Settles the changes that this node has and etcd lacks, as after a restore. Compares states, not operations.
 
 Two nodes that both saved through a temporary name `tmp` would otherwise lose one of the files: the second replay would
 rename the file that the first had saved.

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from subprocess import PIPE
 from typing import Any
 
 import pytest
@@ -13,6 +14,11 @@ import pytest
 from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of
 from tests.support.waiting import DEADLINE_S, wait_until
+
+# a shell's background jobs ignore SIGINT
+PRELUDE = (
+    "import os, signal, sys; path = sys.argv[1]; signal.signal(2, signal.default_int_handler)\n"
+)
 
 
 class Pair:
@@ -54,12 +60,12 @@ def pair(nodes_own_etcd: NodeMaker) -> Pair:
 
 @pytest.fixture
 def start():
-    """Starts a line of Python, which gets a path. Its output is kept."""
+    """Starts Python code, which gets a path. Its output is kept."""
     processes = []
 
     def start(line, path):
-        code = f"import os, sys; path = sys.argv[1]; {line}"
-        processes.append(subprocess.Popen([sys.executable, "-c", code, path], stdout=-1, text=True))
+        command = sys.executable, "-c", PRELUDE + line, path
+        processes.append(subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True))
         return processes[-1]
 
     yield start
@@ -128,16 +134,25 @@ def test_a_signal_ends_a_wait(pair: Pair, start) -> None:
     assert os.listdir(pair.a) == []
 
 
-def test_open_files_go_on(pair: Pair) -> None:
-    data = os.urandom(1 << 20)
-    (pair.a / "closed").write_bytes(data)
-    with open(pair.a / "open", "w+b", buffering=0) as file, open(pair.a / "closed", "rb") as old:
-        file.write(b"one ")
-        pair.stop_etcd()
-        file.write(b"two ")
-        assert os.pread(file.fileno(), 100, 0) == b"one two "
-        assert os.fstat(file.fileno()).st_size == 8
-        assert old.read() == data
-        pair.restart_etcd()
-        file.write(b"three")
-    assert (pair.b / "open").read_bytes() == b"one two three"
+GOES_ON = """
+file, old = open(path + "/open", "w+b", buffering=0), open(path + "/closed", "rb")
+file.write(b"one ")
+print("is open", flush=True)
+input()
+file.write(b"two ")
+print(os.pread(file.fileno(), 100, 0), os.fstat(file.fileno()).st_size, len(old.read()), flush=True)
+file.close()
+"""
+
+
+def test_open_files_go_on(pair: Pair, start) -> None:
+    (pair.a / "closed").write_bytes(bytes(1 << 20))
+    process = start(GOES_ON, pair.a)
+    assert process.stdout.readline() == "is open\n"
+    pair.stop_etcd()
+    print(file=process.stdin, flush=True)
+    assert process.stdout.readline() == "b'one two ' 8 1048576\n"
+    wait_until_listed(pair.one, process)
+    pair.restart_etcd()
+    assert process.wait(DEADLINE_S) == 0
+    assert (pair.b / "open").read_bytes() == b"one two "
