@@ -109,9 +109,9 @@ def test_calls_wait_for_etcd_and_get_true_answers(pair: Pair, start) -> None:
 
 
 def test_latest_waits_for_etcd(pair: Pair) -> None:
-    (pair.a / "step_1.pt").write_text("weights")
-    assert pair.two.cli("latest", str(pair.b)).stdout == f"{pair.b}/step_1.pt\n"
-    (pair.a / "step_2.pt").write_text("weights")
+    (pair.a / "step_1.dat").write_text("weights")
+    assert pair.two.cli("latest", str(pair.b)).stdout == f"{pair.b}/step_1.dat\n"
+    (pair.a / "step_2.dat").write_text("weights")
     pair.stop_etcd()
     with ThreadPoolExecutor(1) as pool:
         latest = pool.submit(pair.two.cli, "latest", str(pair.b))
@@ -119,7 +119,7 @@ def test_latest_waits_for_etcd(pair: Pair) -> None:
             wait_until(lambda: "waits for etcd" in pair.two.log(), "the command waits")
         finally:
             pair.restart_etcd()
-    assert (latest.result().stdout, latest.result().stderr) == (f"{pair.b}/step_2.pt\n", "")
+    assert (latest.result().stdout, latest.result().stderr) == (f"{pair.b}/step_2.dat\n", "")
 
 
 def test_a_signal_ends_a_wait(pair: Pair, start) -> None:

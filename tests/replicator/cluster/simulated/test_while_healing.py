@@ -1,7 +1,6 @@
 """Jobs start or save while their cluster heals itself, and replaced machines return."""
 
 import errno
-import os
 
 import pytest
 import trio
@@ -89,7 +88,7 @@ def test_a_machine_that_returns_does_not_disable_its_replacement(fault):
             await new.write(f"run/step_{step}/model.pt", DATA)
         await new.ask("wait")
         assert await a.read("run/step_11/model.pt") == DATA
-        with trio.move_on_after(60), pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        with trio.move_on_after(60), pytest.raises(OSError, match=f"Errno {errno.EIO}"):
             await old.makedirs("other")
         assert await a.listdir("") == ["run/"]
         for node in (old, new):
