@@ -68,6 +68,7 @@ def test_newest_weights_are_named_first_and_few(monkeypatch):
         for path in ("step_1/model.pt", "step_2/model.pt", "final/model.pt", "plot.png", "x.log"):
             await node.write(path, b"data")
             await cluster.sleep(1)
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stop, node, lines)
             await cluster.sleep(0.5)
