@@ -163,9 +163,14 @@ class FileTree:
 
     async def reverse(self, done: Reversal, restored: Container[VersionId]) -> None:
         folder = done.folder
-        for key in done.aside:
-            if await self._walk(key) is None and await self._can_move_back(folder, key):
+        keys = list(done.aside)
+        for key in keys:
+            if not await self._can_move_back(folder, key):
+                continue
+            if await self._walk(key) is None:
                 await self._rename(folder + key, key)
+            elif key.endswith("/"):  # a job that has waited goes on at once, and makes it again
+                keys += [each.key.removeprefix(folder) for each in await self.entries(folder + key)]
         for key in done.restored:
             if (now := self.find(key)) is None or now.id not in restored:
                 continue
@@ -175,7 +180,7 @@ class FileTree:
                 await self._vfs.unlink(*(place := await self._place(key)), _OP)
                 await self._announce(place)
         emptied = {key.rstrip("/") for key in done.created if key.endswith("/")}
-        for key in (*done.aside, *done.restored):
+        for key in (*keys, *done.restored):
             emptied.update(paths_above(folder + directory_of(key)))
         for key in sorted(emptied - {"", ASIDE}, reverse=True):
             with contextlib.suppress(FsError):  # it has other files
