@@ -167,9 +167,9 @@ class FileTree:
         for key in keys:
             if not await self._can_move_back(folder, key):
                 continue
-            if await self._walk(key) is None:
+            if (now_there := await self._walk(key)) is None:
                 await self._rename(folder + key, key)
-            elif key.endswith("/"):  # a job that has waited goes on at once, and makes it again
+            elif stat.S_ISDIR(now_there.mode):  # a job that has waited can have made it again
                 keys += [each.key.removeprefix(folder) for each in await self.entries(folder + key)]
         for key in done.restored:
             if (now := self.find(key)) is None or now.id not in restored:
