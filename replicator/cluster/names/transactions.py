@@ -175,6 +175,8 @@ class Transactions:
     def forget_revisions(self) -> None:
         """Forgets the revisions of the slots. In another history of etcd, they would look like lost changes."""
         self._slot_revisions = [0] * SLOTS
+        if self.claimed.is_set():  # that history may lack the epoch too
+            self.claimed = trio.Event()
 
     async def require_claim(self) -> None:
         """Waits for `claim`. Raises Unavailable."""
