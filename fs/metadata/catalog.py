@@ -118,6 +118,13 @@ class EditRefused(FsError):
         super().__init__(errno.ESTALE, "another node has changed the file since it was opened")
 
 
+class LockLost(EditRefused):
+    """Another node may have had the lock under which a file was written."""
+
+    def __init__(self) -> None:
+        FsError.__init__(self, errno.EIO, "the lock on the file was lost with this node's lease")
+
+
 class SharedCatalog(Catalog, Protocol):
     """A catalog whose names and files other nodes change too."""
 

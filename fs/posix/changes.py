@@ -25,11 +25,13 @@ from xxhash import xxh3_64_digest
 from fs import presence
 from fs.cache.open_files import OpenFiles
 from fs.checkpoints.names import is_part_of_save
+from fs.metadata.catalog import LockLost
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.metadata.sidecars import SHARED_MEMORY, database_of
 from fs.posix.slices import WORD_BYTES, Ranges, Step, StepKind, copy_sparse, read, store_of
 from fs.threads import run_in_thread
-from fs.types import BLOCK_BYTES, Attr
+from fs.types import BLOCK_BYTES, Attr, InodeNumber
 
 DIRECTORY, APPENDS = "changes", ".appends"
 MAX_BYTES = 64 << 20  # of one file's steps: two million writes, or 32 GiB of mapped pages
@@ -57,6 +59,7 @@ class _ChangedFile:
     only_appends: bool = True
     was_read: bool = False
     wants_base: bool = False
+    database: int | None = None  # of a journal or write-ahead log, also after its deletion
     base_fd: int | None = None
     base_close: int = 0
     copying: trio.Lock = field(default_factory=trio.Lock)
@@ -89,6 +92,7 @@ class Changes:
         self._written: dict[int, Ranges] = {}  # see `take_written`
         self._lock = threading.Lock()
         self.in_passthrough: set[int] = set()  # open files, as the session reports them
+        self.fenced: set[int] = set()  # open files whose lock is lost (fs.posix.locked_files)
         self.left: set[int] = set()  # to publish for writers that have ended with an earlier mount
 
     def recover(self) -> None:
@@ -96,6 +100,7 @@ class Changes:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         for ino in self._open_files.writing_inodes():
             self._files[ino] = _ChangedFile(has_descriptors=True, only_appends=False, was_read=True)
+            self._files[ino].database = self._find_database(ino)
         for path in self._directory.iterdir():
             with contextlib.suppress(KeyError, ValueError, struct.error):
                 file, steps = self._files[int(path.stem)], path.read_bytes()
@@ -133,10 +138,23 @@ class Changes:
             self.end(ino)
         file = self._files.setdefault(ino, _ChangedFile())
         if flags is not None:
+            file.database = file.database or self._find_database(ino)
             file.has_descriptors = True
             file.has_editors |= not flags & (os.O_TRUNC | os.O_EXCL)
         file.only_appends &= bool((flags or 0) & os.O_APPEND)
         self._mark(ino, file, appends=file.only_appends and not self.is_emptied(ino))
+
+    def _find_database(self, ino: int) -> int | None:
+        for directory, name in self._index.names(ino):
+            database = None if name.endswith(SHARED_MEMORY) else database_of(name)
+            if database and (attr := self._index.lookup(directory, database)):
+                return attr.ino
+        return None
+
+    def locked_with(self, ino: int) -> set[InodeNumber]:
+        """Returns the files whose locks protect the writes to a file: itself, and the database of a sidecar."""
+        file = self._files.get(ino)
+        return {self._index.node_ids.ino(node) for node in (ino, file and file.database) if node}
 
     def _mark(self, ino: int, file: _ChangedFile, *, appends: bool) -> None:
         if appends != file.is_marked:
@@ -158,6 +176,8 @@ class Changes:
 
     def pwrite(self, ino: int, fd: int, data: memoryview, offset: int, *, is_mapped: bool) -> int:
         """Like os.pwrite. *is_mapped*: the kernel writes back dirty pages."""
+        if ino in self.fenced:
+            raise LockLost
         file, before = self._files.get(ino), b""
         if file is None:
             return os.pwrite(fd, data, offset)

@@ -30,7 +30,14 @@ from fs.cache.manager import CacheManager
 from fs.cache.open_files import OpenFiles, with_backing_status
 from fs.cache.reclaimer import LARGE_BYTES
 from fs.errors import FsError, not_found
-from fs.metadata.catalog import Catalog, EditOvertaken, EditRefused, SharedCatalog, no_fault
+from fs.metadata.catalog import (
+    Catalog,
+    EditOvertaken,
+    EditRefused,
+    LockLost,
+    SharedCatalog,
+    no_fault,
+)
 from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
 from fs.metadata.usage import PREVIEW_XATTR, USAGE_XATTR, FileUse, is_preview, is_unclosed, usage_of
@@ -927,6 +934,7 @@ class Vfs:
     def handle_last_close(self, ino: int) -> None:
         self._written.note_closed(ino, is_deleted=False)
         self.changes.end(ino)
+        self.changes.fenced.discard(ino)
         attr = self.index.attr(ino)
         if attr is None:
             return
@@ -1064,7 +1072,9 @@ class Vfs:
                 self.index.set_cached(ino, 1, 0)
 
     async def _check_written(self, ino: int) -> None:
-        """Raises FsError EIO if a file lacks bytes that were written to it."""
+        """Raises FsError EIO if a file lacks bytes that were written to it, or has lost its lock."""
+        if ino in self.changes.fenced:
+            raise LockLost
         if self._cache is not None:
             self._cache.admission.note_flush(ino)
             await self.arena.places.sync(data_name(ino))

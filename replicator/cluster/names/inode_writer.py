@@ -5,10 +5,11 @@ import logging
 import stat
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Protocol
 
 from fs.errors import FsError, exists
-from fs.metadata.catalog import EditOvertaken, EditRefused, LocalCatalog
+from fs.metadata.catalog import EditOvertaken, EditRefused, LocalCatalog, LockLost
 from fs.metadata.sidecars import JOURNAL, WRITE_AHEAD_LOGS
 from fs.metadata.usage import PREVIEW_XATTR, is_preview, preview_mark
 from fs.types import NO_INODE, Attr, InodeNumber, Op
@@ -40,6 +41,7 @@ from replicator.cluster.names.versions import next_version
 log = logging.getLogger("ckptfs.cluster")
 
 MAX_XATTR_BYTES = 16 << 10  # of one file: they are part of its record
+MAX_LOCKS = 4  # that a transaction checks. The shared locks of one node end together
 CAPABILITY_XATTR = b"security.capability"
 
 
@@ -97,6 +99,8 @@ class InodeWriter:
             return
         try:
             await self._set_attr(attr, yields=yields)
+        except LockLost:
+            raise  # it is refused already
         except EditRefused:
             await self.refuse(attr.ino)
             raise
@@ -176,6 +180,10 @@ class InodeWriter:
             async with self._edits.publishing(node):
                 await self.publish(attr, yields=yields)
         elif is_unpublished or self._is_deleted(node):
+            is_locked = self._changes.locked_with(node) & self._inodes.lock_keys.keys()
+            if is_locked and is_written and not is_unfinished:
+                # the next holder of a lost lock may have deleted the file
+                await self._access.change(partial(self._require_locks, node=node, yields=yields))
             with self._index.transaction():
                 if not is_unpublished:
                     self._inodes.note_ahead(node)
@@ -214,6 +222,14 @@ class InodeWriter:
             return False
         return node not in self._open_files.logs and self._has_lapsed(open_s)
 
+    def _require_locks(self, view: View, node: int, *, yields: bool) -> None:
+        """Lets new contents commit only while this node has its locks. Raises EditRefused or EditOvertaken."""
+        recorded, lock_keys = self._index.attr(node), self._inodes.lock_keys
+        if recorded is not None and self._edits.refused_at(recorded) is not None:
+            raise EditOvertaken if yields else LockLost  # while the change has waited
+        for number in self._changes.locked_with(node):
+            view.locks += islice(lock_keys.get(number, {}).values(), MAX_LOCKS)
+
     def _outcome(self, close: Close, *, yields: bool) -> Publication:
         """Decides a close. Raises EditRefused, or EditOvertaken if it needs the newest version's contents."""
         outcome = decide_close(close._replace(can_merge=yields))
@@ -243,6 +259,7 @@ class InodeWriter:
 
         def decide(view: View) -> Record:
             nonlocal is_outdated
+            self._require_locks(view, node, yields=yields)
             # another process may have changed the contents since
             view.attr = now = self._inodes.observe(attr) or attr
             if place is not None and view.name(place) is not None:
@@ -318,6 +335,7 @@ class InodeWriter:
         def decide(view: View) -> Record | None:
             nonlocal outcome
             if is_written:
+                self._require_locks(view, node, yields=yields)
                 old, _ = self._namespace.find(view, place, ino)
                 now = self._index.attr(node)
                 if before.cached and now is not None and not now.cached:

@@ -8,6 +8,7 @@ Invariants:
   transaction has committed.
 - A worker that was replaced changes nothing any more: each transaction requires the epoch of the worker that sent it.
 - A change that would disturb the right of a node to a log recalls it first (replicator.cluster.names.recalls).
+- A change that needs a lapsed lock waits until this node has it back, or has lost it (replicator.cluster.locks.upkeep).
 """
 
 import contextlib
@@ -28,6 +29,7 @@ from fs.types import Fault, InodeNumber, Op
 from fs.writers.journal import Journal
 from replicator.cluster.etcd import (
     PAGE_KEYS,
+    RETRY_S,
     Etcd,
     Kv,
     NoAnswer,
@@ -78,6 +80,10 @@ class _Disturbs(Exception):
 
     def __init__(self, view: View) -> None:
         self.view = view
+
+
+class _LockLapsed(Exception):
+    """etcd lacks one of the locks that a change needs."""
 
 
 class Transactions:
@@ -271,6 +277,8 @@ class Transactions:
         while True:
             try:
                 return await self._change(learner, decide, op, attempts)
+            except _LockLapsed:
+                await trio.sleep(RETRY_S)
             except _Disturbs as change:  # without a slot: the holder needs one to publish its lines
                 await self.recalls.recall(change.view.disturbed_logs(self._arena), began_s)
                 for directory in change.view.moved_directories():
@@ -300,7 +308,7 @@ class Transactions:
                     continue
                 if view.disturbed_logs(self._arena):
                     raise _Disturbs(view)
-                if not view.writes or await self._execute(learner, view, op, slot):
+                if not (view.writes or view.locks) or await self._execute(learner, view, op, slot):
                     return result
                 for directory in view.moved_directories():
                     if await self.count(right_key(directory)):
@@ -326,7 +334,7 @@ class Transactions:
         txn = Txn()
         for key, revision in view.read.items():
             txn.require_revision(key, revision)
-        for key in view.present - view.read.keys():
+        for key in (*view.present - view.read.keys(), *view.locks):
             txn.require_present(key)
         for head in (*view.empty, *map(right_key, view.moved_directories())):
             txn.require_absent(*below(head))
@@ -375,7 +383,7 @@ class Transactions:
         txn.require_value(epoch_key, own_epoch).put(slot_key, encode(record))
         txn.get(slot_key, on_failure=True).get(epoch_key, on_failure=True)
         needed = view.needed()
-        for key in needed:
+        for key in (*view.locks, *needed):
             self._get(txn, key, on_failure=True)
         room = min(ROWS_PER_CHANGE, MAX_OPERATIONS - len(view.writes) - len(view.cleared))
         self._fault("cluster:before_txn")
@@ -402,6 +410,9 @@ class Transactions:
                 # it was executed, and the reply was lost
                 learner.applied(view, held[0].revision, op)
                 return True
-        rest = result._replace(found=result.found[2:], counts=result.counts[2:])
+        first = 2 + len(view.locks)
+        if not all(result.found[2:first]):
+            raise _LockLapsed
+        rest = result._replace(found=result.found[first:], counts=result.counts[first:])
         learner.learn(self._found(needed, rest))
         return False

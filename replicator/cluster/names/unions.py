@@ -42,6 +42,9 @@ class Unions:
     def begin(self, node: int) -> None:
         self._index.set_note(f"{NOTE}{node}", msgspec.msgpack.encode(_Merge()))
 
+    def is_running(self, node: int) -> bool:
+        return self._index.note(f"{NOTE}{node}") is not None
+
     def note_publishing(self, union: Attr, edit: Attr) -> None:
         """Precedes the publication of a union with appended lines. *edit*: as the index must have it afterwards."""
         merge = _Merge(union.version, edit.ino, edit.version, edit.size, edit.blocks, edit.mtime_ns)
@@ -54,7 +57,7 @@ class Unions:
         """Ends the merges of earlier workers. Returns the edits that are in their published *versions*."""
         edits = []
         for node, merge in self._earlier.items():
-            edit = self._index.attr(merge.node) if self._index.note(f"{NOTE}{node}") else None
+            edit = self._index.attr(merge.node) if self.is_running(node) else None
             if edit and 0 < merge.version <= versions.get(self._index.node_ids.ino(node), 0):
                 contents = {"size": merge.size, "blocks": merge.blocks, "mtime_ns": merge.mtime_ns}
                 edits.append(edit._replace(version=merge.base_version, **contents))
