@@ -16,7 +16,12 @@ done
 if [[ ! -f base.tar ]]; then
     # shellcheck disable=SC2016
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Release: bookworm' 'Origin: Debian' | sed -n 1p)
-    unshare --mount debootstrap --variant=minbase --include=e2fsprogs,etcd-server,fuse3,openssl bookworm base "$mirror" >debootstrap.log
+    unshare --mount debootstrap --variant=minbase --include=e2fsprogs,fuse3,openssl bookworm base "$mirror" >debootstrap.log
+    # the etcd of the Dockerfile
+    suite=$(sed -n 's/^FROM debian:\([a-z]*\)-slim AS etcd$/\1/p' "$checkout/examples/deploy/Dockerfile")
+    CKPTFS_TEST_PLATFORMS=$PWD PYTHONPATH=$checkout python3 -c 'import sys; from tests.deploy.platforms.downloads import CACHE, debian
+debian(CACHE / "etcd", *sys.argv[1:], "etcd-server", only="etcd-*")' "$suite" "$(dpkg --print-architecture)"
+    cp etcd/usr/bin/etcd base/usr/bin/
     rm -rf base/var/cache/apt base/var/lib/apt base/etc/apt base/usr/share/{doc,man,locale,info}
     tar -C base --exclude './dev/*' -cf base.tar .
 fi
