@@ -3,7 +3,7 @@
 import contextlib
 import errno
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Protocol
 
 import msgspec
@@ -16,6 +16,7 @@ MAX_PER_USER = 8192  # locks and waiters on one node
 PATIENCE_S = 0.5  # also how long a shared lock lets exclusive waiters go first
 POLL_S, IDLE_POLL_S, MAX_POLL_S = 0.004, 0.25, 2.0
 DOWNLOAD_AFTER_SIGNAL_S = 5.0
+ANSWER_S = 1.0  # for etcd, after a signal: a call that is only slow still succeeds
 
 
 class Claim(msgspec.Struct, eq=False):
@@ -45,10 +46,13 @@ class Claim(msgspec.Struct, eq=False):
 
 
 class LockQueue(Protocol):
-    """Orders the claims of all nodes. No method fails because of an outage."""
+    """Orders the claims of all nodes. During an outage its questions wait, and can be cancelled."""
 
-    async def run(self, claims: Collection[Claim]) -> None:
-        """Keeps this node's entries equal to *claims*, which changes, until cancelled."""
+    async def run(self, claims: Collection[Claim], on_lost: Callable[[Claim], None]) -> None:
+        """Keeps this node's entries equal to *claims*, which changes, until cancelled.
+
+        *on_lost* gets each granted claim that another node may have had since, and ends it.
+        """
 
     async def count_ahead(self, claim: Claim, *, may_overtake: bool) -> int:
         """Enters a claim, and returns how many it has to wait for. After 0, this node knows the newest version.
@@ -58,7 +62,10 @@ class LockQueue(Protocol):
         """
 
     async def is_disputed(self, claim: Claim) -> bool:
-        """Returns whether a granted claim is in the way of another node, or has lapsed. Reads the newest version."""
+        """Returns whether a granted claim is in the way of another node, or is lost. Raises FsError.
+
+        Also reads the newest version.
+        """
 
     async def downgrade(self, claim: Claim) -> None:
         """Enters that a granted claim has become shared."""

@@ -6,6 +6,7 @@ Invariants:
 - A claim that is not granted keeps its place for `RETRY_S`, so a program that tries again and again gets its turn.
 """
 
+import contextlib
 import enum
 import errno
 import math
@@ -16,7 +17,7 @@ from dataclasses import dataclass
 import trio
 
 from fs.errors import FsError
-from fs.posix.lock_queue import PATIENCE_S, Claim, LockQueue, poll_delay_s
+from fs.posix.lock_queue import ANSWER_S, PATIENCE_S, Claim, LockQueue, poll_delay_s
 from fs.types import InodeNumber
 
 ASK_S, VALID_S = (
@@ -97,6 +98,16 @@ class Right:
     def covers(self, need: Need) -> bool:
         return max(self.granted, default=Need.NOTHING) >= need
 
+    def depends_on(self, claim: Claim) -> bool:
+        """Returns whether the locks on this node need more than the other granted claims give."""
+        others = (kind for kind, granted in self.granted.items() if granted is not claim)
+        return self._need() > max(others, default=Need.NOTHING)
+
+    def forget(self, claim: Claim) -> None:
+        """Forgets a claim that is lost."""
+        self.granted = {kind: kept for kind, kept in self.granted.items() if kept is not claim}
+        del self._rights.claims[claim]
+
     @property
     def is_undisputed(self) -> bool:
         """Whether no other node wanted the right a moment ago."""
@@ -168,10 +179,11 @@ class Right:
         return 0
 
     async def offer(self) -> None:
-        """Gives up the spare part of the right if another node wants it."""
+        """Gives up the spare part of the right if another node wants it. Leaves that to `review` if etcd is silent."""
         if not self.is_undisputed:
-            async with self._asking:
-                await self._yield_if_wanted()
+            with trio.move_on_after(ANSWER_S), contextlib.suppress(FsError):
+                async with self._asking:
+                    await self._yield_if_wanted()
 
     async def give_up(self, *, is_needed: bool = True) -> None:
         """Gives up the spare part of the right, and the claims that wait. All of it is spare unless it *is_needed*."""
@@ -180,6 +192,9 @@ class Right:
             await self._shrink(is_needed=is_needed)
 
     async def review(self, may_keep: bool) -> None:
+        if self._asking.locked():  # a caller can wait for long, and the other rights must not
+            self._rights.watch(self)
+            return
         async with self._asking:
             await self._drop_wishes(trio.current_time() - RETRY_S)
             if not may_keep or trio.current_time() > self.used_s + KEEP_S:
@@ -208,13 +223,14 @@ class Right:
     async def _shrink(self, *, is_needed: bool = True) -> None:
         need = self._need() if is_needed else Need.NOTHING
         spare = [self.granted.pop(kind) for kind in sorted(self.granted) if kind > need]
-        if spare and not self.covers(need):
-            claim = spare.pop()
-            claim.is_exclusive = False
-            self.granted[Need.READ] = claim
-            await self._queue.downgrade(claim)
-        for claim in spare:
-            await self._remove(claim)
+        with trio.CancelScope(shield=True):  # nothing else would remove the rest
+            if spare and not self.covers(need):
+                claim = spare.pop()
+                claim.is_exclusive = False
+                self.granted[Need.READ] = claim
+                await self._queue.downgrade(claim)
+            for claim in spare:
+                await self._remove(claim)
 
     async def _drop_wishes(self, due_before_s: float) -> None:
         for need, wish in list(self._wishes.items()):
@@ -222,5 +238,5 @@ class Right:
                 await self._remove(self._wishes.pop(need).claim)
 
     async def _remove(self, claim: Claim) -> None:
-        del self._rights.claims[claim]
+        self._rights.claims.pop(claim, None)  # it may be lost
         await self._queue.remove(claim)

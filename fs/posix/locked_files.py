@@ -7,6 +7,8 @@ one. Without a lock, the old one gets only bytes that were appended (replicator.
 Invariants:
 - Bytes that were written here and not published are never replaced.
 - A copy that is not complete is never published, also after a crash (`Vfs.half_copied`).
+- After the loss of a lock, the node ids that were open for writing are *fenced*: they publish nothing, and their
+  writes, closes and locks fail. Later opens get the published version under another node id.
 """
 
 import errno
@@ -21,6 +23,7 @@ import xxhash
 
 from fs.cache.arena import data_name
 from fs.errors import FsError
+from fs.metadata.catalog import LockLost
 from fs.posix.slices import copy_range
 from fs.posix.vfs import Vfs
 from fs.syscalls import copy_file_range
@@ -32,7 +35,7 @@ ATTEMPTS = 10  # then a writer that takes no lock keeps replacing the file
 CLOSE_S = 0.2  # between these attempts, if that writer is on this node
 MAX_REMEMBERED = 4096  # files that were locked
 TICK_S, TICKS = 0.001, 10  # before Linux 6.13, the clock of files moves every 1 to 10 ms
-NOTE = "half_copied/"
+NOTE, FENCED = "half_copied/", "fenced/"
 
 
 class SharedFiles(Protocol):
@@ -52,6 +55,9 @@ class SharedFiles(Protocol):
 
     def note_copy(self, source: Attr, node: int) -> None:
         """Notes that a file has the published version *source* now. Call it inside a transaction."""
+
+    def fence(self, number: InodeNumber) -> set[int]:
+        """Lets the writers of a file publish nothing any more, and returns their node ids. Raises FsError."""
 
 
 class LockedFiles:
@@ -85,6 +91,21 @@ class LockedFiles:
         for node in self._vfs.half_copied.keys() - self._open_files.open_inodes():
             with self._index.transaction():
                 self._unmark(node)
+        rows = self._index.db.execute(query, (FENCED + "*",))
+        fenced = (int(key.removeprefix(FENCED)) for (key,) in rows)
+        self._changes.fenced.update(filter(self._open_files.is_open, fenced))
+
+    def fence(self, number: InodeNumber) -> None:
+        """Stops the writers of a file whose lock is lost. Raises FsError."""
+        self._changes.fenced |= self._shared.fence(number)
+        with self._index.transaction():
+            self._index.db.execute("DELETE FROM note WHERE key GLOB ?", (FENCED + "*",))
+            for node in self._changes.fenced:
+                self._index.set_note(f"{FENCED}{node}", b"")
+
+    def require_unfenced(self, node: int) -> None:
+        if node in self._changes.fenced:
+            raise LockLost
 
     async def begin(self, fh: int, *, is_exclusive: bool) -> bool:
         """Gives a descriptor the newest contents. Returns whether they were replaced. Raises FsError."""
@@ -113,7 +134,8 @@ class LockedFiles:
 
     def _is_behind(self, node: int) -> bool:
         own, current = self._index.attr(node), self._index.current_attr(node)
-        return bool(own and current and current.nlink and own.version != current.version)
+        is_older = own and current and current.nlink and own.version != current.version
+        return bool(is_older) and node not in self._changes.fenced
 
     async def show_range(self, node: int, start: int, stop: int) -> bool:
         """Gives a range the newest contents, while other locks let writers change the rest of the node id.
@@ -240,7 +262,7 @@ class LockedFiles:
     def _newer(self, node: int) -> Attr | None:
         """Returns the version that is to replace the contents of a node id, or None."""
         own, current = self._index.attr(node), self._index.current_attr(node)
-        if own is None or current is None or current.ino == node:
+        if own is None or current is None or current.ino == node or node in self._changes.fenced:
             return None
         if not current.nlink and not self._open_files.is_open(current.ino):
             return None  # deleted and freed

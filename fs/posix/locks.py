@@ -2,7 +2,8 @@
 
 Invariants:
 - A lock belongs to one open file, its owner. It is granted when no lock of this node conflicts with it, and no claim
-  of any node is ahead of it (LockQueue). While the queue is unreachable, only the first condition applies.
+  of any node is ahead of it (LockQueue). While the queue is unreachable, the call waits.
+- A lock that the queue has lost ends here too, and the writers of its file are fenced (fs.posix.locked_files).
 - A lock is in the database before it is granted, so a new worker has it too.
 - The contents are current before a lock returns, and published before the next one is granted (fs.posix.locked_files).
 - The kernel does not wait for the release of a closed file. So LOCK_NB waits for a release that runs on this node, and
@@ -27,6 +28,7 @@ import trio
 from fs.cache.replica_reader import Unreadable
 from fs.errors import FsError
 from fs.posix.lock_queue import (
+    ANSWER_S,
     DOWNLOAD_AFTER_SIGNAL_S,
     MAX_PER_USER,
     PATIENCE_S,
@@ -78,6 +80,11 @@ class _File:
     def wake(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
+
+    def forget(self, claim: Claim) -> None:
+        self.granted.discard(claim)
+        self.closing.discard(claim)
+        self.wake()
 
 
 class FileLocks:
@@ -132,7 +139,24 @@ class FileLocks:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.rights.run)
-            await self._queue.run(ChainMap[Claim, Any](self._claims, self.rights.claims))
+            await self._queue.run(
+                ChainMap[Claim, Any](self._claims, self.rights.claims), self._lose
+            )
+
+    def _lose(self, claim: Claim) -> None:
+        """Ends a lock that another node may have had. Raises FsError."""
+        if claim.scope:
+            self.records.lose(claim)
+            return
+        if claim.owner >= 0:
+            self.contents.fence(claim.number)
+        file = self._claims[claim]
+        if self._by_owner.get(claim.owner) is claim:  # else its release is running
+            self._disown(claim)
+            self._per_user[claim.uid] -= 1
+            del self._claims[claim]
+        claim.is_granted = False
+        file.forget(claim)
 
     def _file(self, ino: InodeNumber) -> _File:
         return self._files.setdefault(ino, _File())
@@ -142,8 +166,9 @@ class FileLocks:
     async def lock(self, call: LockCall, signals: Signals) -> bool:
         """Takes or converts a lock. Returns whether the contents of the descriptor were replaced by newer ones.
 
-        Raises FsError: EAGAIN, EINTR, ENOLCK, or the reason why the newest contents cannot be shown.
+        Raises FsError: EAGAIN, EINTR, ENOLCK, EIO after a lost lock, or why the newest contents cannot be shown.
         """
+        self.contents.require_unfenced(call.fh & FH_INO_MASK)
         while True:
             claim = self._by_owner.get(call.owner)
             if claim is None:
@@ -158,6 +183,7 @@ class FileLocks:
                 await self._downgrade(claim)
             with signals.interruptible(DOWNLOAD_AFTER_SIGNAL_S):
                 is_replaced = await self.contents.begin(claim.fh, is_exclusive=claim.is_exclusive)
+            self.contents.require_unfenced(claim.fh & FH_INO_MASK)
             self.contents.expect_stores(claim.fh & FH_INO_MASK)
             return is_replaced
         except Exception:
@@ -179,7 +205,8 @@ class FileLocks:
         claim = None
         try:
             node = call.fh & FH_INO_MASK
-            await self._shared.share(node)
+            with signals.interruptible(ANSWER_S):
+                await self._shared.share(node)
             ino = self._index.node_ids.ino(node)
             file, token = self._file(ino), uuid.uuid4().hex[:16]
             claim = Claim(
@@ -214,7 +241,8 @@ class FileLocks:
                 continue
             is_late = asked_s >= began_s + PATIENCE_S
             self._claims[claim] = file
-            ahead = await self._queue.count_ahead(claim, may_overtake=is_late)
+            with signals.interruptible(ANSWER_S):
+                ahead = await self._queue.count_ahead(claim, may_overtake=is_late)
             if claim.owner in self._by_owner:
                 return
             if not ahead and not any(map(claim.conflicts, file.granted)):
@@ -252,6 +280,8 @@ class FileLocks:
         Programs open a file before they lock it, and the kernel repeats an open only once. So after a failure, the
         open gets the newest version under a shared lock of its own.
         """
+        if node in self._vfs.changes.fenced:
+            raise FsError(errno.ESTALE)  # the kernel then finds the node id that the name has now
         if node not in self._vfs.half_copied:
             try:
                 fh = await self._vfs.open(node, flags, op)
@@ -353,9 +383,7 @@ class FileLocks:
         try:
             await self._queue.remove(claim)
         finally:
-            file.granted.discard(claim)
-            file.closing.discard(claim)
-            file.wake()
+            file.forget(claim)
 
     # the database
 

@@ -5,6 +5,7 @@ Invariants:
   version does: it is granted only under the node's right to the file (fs.posix.lock_rights).
 - A lock is in the database before it is granted, so a new worker has it too.
 - The contents are current before a lock returns, and published before a write lock ends (fs.posix.locked_files).
+- If a right is lost, so are the locks that need it, and the writers of the file are fenced.
 - SQLite in WAL mode writes under read locks. That needs a second right, which a node gets only if it has the newest
   database and log, and keeps until its last connection is closed.
 """
@@ -17,6 +18,7 @@ import sqlite3
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -24,7 +26,14 @@ import msgspec
 import trio
 
 from fs.errors import FsError
-from fs.posix.lock_queue import DOWNLOAD_AFTER_SIGNAL_S, MAX_PER_USER, PATIENCE_S, Claim, Signals
+from fs.posix.lock_queue import (
+    ANSWER_S,
+    DOWNLOAD_AFTER_SIGNAL_S,
+    MAX_PER_USER,
+    PATIENCE_S,
+    Claim,
+    Signals,
+)
 from fs.posix.lock_ranges import LAST_BYTE, Range, blocker_of, including, is_deadlock, without
 from fs.posix.lock_rights import REFUSE_S, Need, Right, Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
@@ -136,6 +145,14 @@ class RecordLocks:
         """Forgets the locks of an earlier mount."""
         self._index.db.execute("DELETE FROM note WHERE key GLOB ?", (NOTE + "*",))
 
+    def lose(self, claim: Claim) -> None:
+        """Ends the claim of a right that another node may have had. Raises FsError."""
+        right, file = self._rights.claims[claim], self._locked.get(claim.number)
+        if file is not None and right.depends_on(claim):
+            self._contents.fence(file.number)
+            self._set(file, [])
+        right.forget(claim)
+
     async def _file(self, wanted: Range) -> _LockedFile:
         """Returns the locks of a file, which all nodes know afterwards. Raises FsError."""
         node = wanted.node
@@ -184,10 +201,11 @@ class RecordLocks:
     # calls that need no wait
 
     def try_lock(self, wanted: Range) -> bool:
-        """Takes a lock if that needs neither etcd nor the contents. Raises FsError ENOLCK."""
+        """Takes a lock if that needs neither etcd nor the contents. Raises FsError ENOLCK, EIO."""
         file = self._files.get(self._number_of(wanted.node))
         if file is None or blocker_of(wanted, file.ranges):
             return False
+        self._contents.require_unfenced(wanted.node)
         if file.is_memory:
             if not file.ranges or self._lacks_log_right(file, wanted):
                 return False
@@ -234,12 +252,15 @@ class RecordLocks:
     # locking
 
     async def lock(self, call: RangeCall) -> None:
-        """Takes or converts a lock. Raises FsError: EAGAIN, EDEADLK, EINTR, ENOLCK, or that of a download."""
+        """Takes or converts a lock. Raises FsError: EAGAIN, EDEADLK, EINTR, ENOLCK, EIO, or that of a download."""
         wanted = call.range
-        file = await self._file(wanted)
+        self._contents.require_unfenced(wanted.node)
+        with call.signals.interruptible(ANSWER_S):
+            file = await self._file(wanted)
         self._contents.note_locked(file.number)
         if database := file.is_memory and self._lacks_log_right(file, wanted):
-            await self._claim_log(database)
+            with call.signals.interruptible(ANSWER_S):
+                await self._claim_log(database)
         if not wanted.is_write:
             await self._publish(file, call)
         # the last connection of a database in WAL mode copies the log into it, and deletes the log
@@ -250,10 +271,12 @@ class RecordLocks:
         self._add(file, wanted)
         try:
             if ends_log and not file.log_right.granted:
-                await self._require_newest_log(file)
+                with call.signals.interruptible(ANSWER_S):
+                    await self._require_newest_log(file)
             if not file.is_memory:
                 with call.signals.interruptible(DOWNLOAD_AFTER_SIGNAL_S):
                     await self._refresh(file, call, is_locking=True)
+            self._contents.require_unfenced(wanted.node)
         except Exception:
             self._undo(file, wanted, before)
             raise
@@ -284,10 +307,12 @@ class RecordLocks:
                 changed, delay_s = file.changed, 0.0
                 if not file.is_memory and not blocker_of(wanted, file.ranges):
                     is_newcomer = all(lock.owner != wanted.owner for lock in file.ranges)
-                    delay_s = await file.right.ask(
-                        _need_of(wanted), patience_s=patience_s, is_newcomer=is_newcomer,
-                        must_confirm=self._covers_contents(wanted),
-                    )  # fmt: skip
+                    with call.signals.interruptible(ANSWER_S):
+                        delay_s = await file.right.ask(
+                            _need_of(wanted), patience_s=patience_s, is_newcomer=is_newcomer,
+                            must_confirm=self._covers_contents(wanted),
+                        )  # fmt: skip
+                self._contents.require_unfenced(wanted.node)
                 if blocker := blocker_of(wanted, file.ranges):
                     delay_s = self._wait_s(file, call, blocker)
                 if not delay_s:
@@ -344,7 +369,8 @@ class RecordLocks:
     async def test(self, call: RangeCall) -> Range | None:
         """Returns a lock that blocks a range. That of another node covers the file, and has no pid. Raises FsError."""
         wanted = call.range
-        file = await self._file(wanted)
+        with call.signals.interruptible(ANSWER_S):
+            file = await self._file(wanted)
         if blocker := blocker_of(wanted, file.ranges):
             return blocker
         if file.ranges:
@@ -364,12 +390,10 @@ class RecordLocks:
         file = await self._file(Range(0, 0, LAST_BYTE, False, node))
         file.downloads += 1
         try:
-            with contextlib.suppress(FsError):
-                while delay_s := await file.right.ask(
-                    Need.READ, patience_s=math.inf, must_confirm=True
-                ):
-                    with signals.interruptible():
-                        await trio.sleep(delay_s)
+            with contextlib.suppress(FsError), signals.interruptible(ANSWER_S):
+                ask = partial(file.right.ask, Need.READ, patience_s=math.inf, must_confirm=True)
+                while delay_s := await ask():  # noqa: ASYNC110
+                    await trio.sleep(delay_s)
             yield
         finally:
             file.downloads -= 1
@@ -416,8 +440,9 @@ class RecordLocks:
                 if (node := self._open_log(database)) is not None:
                     await self._shared.share(node)
                 await self._require_newest_log(database)
-            except FsError:
-                await database.log_right.give_up(is_needed=False)
+            except FsError, trio.Cancelled:
+                with trio.CancelScope(shield=True):
+                    await database.log_right.give_up(is_needed=False)
                 raise
             self._set(database, database.ranges)
 

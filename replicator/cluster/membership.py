@@ -112,7 +112,7 @@ class Membership:
         self._etcd = etcd
         self._node = node
         self._local = local
-        self._lease_s = lease_s
+        self.lease_s = lease_s
         self._margin_s = lease_s * (1 - VALID_SHARE)
         self._has_left = False
         self._valid_until_s = 0.0
@@ -121,6 +121,8 @@ class Membership:
         self.lease = 0
         self.granted_ns = 0
         self._lapsed_s = -math.inf  # when this node last found that its lease had ended
+        self._steady_since_s = math.inf  # each renewal of this lease since then was in time
+        self._moved_s: dict[int, float] = {}  # when arenas have lately got or lost a lease
         self.is_reachable = False
         self._read_s = math.inf  # when this node began to follow the records
         self._read_revision = 0  # at which all records were read last
@@ -152,7 +154,7 @@ class Membership:
     async def _renew_regularly(self) -> None:
         while True:
             # counted from the start of the renewal, which can take long on a busy link
-            next_s = trio.current_time() + self._lease_s / RENEWALS_PER_LEASE
+            next_s = trio.current_time() + self.lease_s / RENEWALS_PER_LEASE
             try:
                 await self.refresh()
                 self.is_reachable = True
@@ -187,11 +189,13 @@ class Membership:
             if self.expires:
                 await self._require_own_name()
             self.lease = await self._etcd.grant(
-                math.ceil(self._lease_s) if self.expires else ENDLESS_S
+                math.ceil(self.lease_s) if self.expires else ENDLESS_S
             )
             self.granted_ns = time.time_ns()
-            self._published = None
-        self._valid_until_s = began_s + self._lease_s * VALID_SHARE
+            self._published, self._valid_until_s = None, 0.0
+        if not self.has_valid_lease:
+            self._steady_since_s = trio.current_time()
+        self._valid_until_s = began_s + self.lease_s * VALID_SHARE
         self._answered_s = time.monotonic()
         record = self._local.describe()
         now_s = trio.current_time()
@@ -215,7 +219,7 @@ class Membership:
 
     def why_replaced(self) -> str:
         """Says that a replacement has this node's name; "" if none has. A restored etcd revives dead ones briefly."""
-        if self._rival is None or trio.current_time() < self._rival[1] + 2 * self._lease_s:
+        if self._rival is None or trio.current_time() < self._rival[1] + 2 * self.lease_s:
             return ""
         return (
             f"the machine at {self._rival[0]} has replaced node {self._node}, so this mount can change nothing: "
@@ -224,7 +228,7 @@ class Membership:
 
     async def _renew_heartbeat(self) -> None:
         if not self._heartbeat or not await self._etcd.keep_alive(self._heartbeat):
-            lease = await self._etcd.grant(math.ceil(self._lease_s))
+            lease = await self._etcd.grant(math.ceil(self.lease_s))
             try:
                 await self._etcd.txn(Txn().put(HEARTBEATS + self._node.encode(), b"1", lease))
             except Unavailable:
@@ -248,7 +252,7 @@ class Membership:
     def silent_s(self) -> dict[str, float]:
         """Returns for how long other members have sent no heartbeat. Only those of a job stay members then."""
         return {
-            name: time.monotonic() - stopped_s + self._lease_s
+            name: time.monotonic() - stopped_s + self.lease_s
             for name, stopped_s in self._stopped_s.items()
             if name in self.members and name != self._node
         }
@@ -267,6 +271,19 @@ class Membership:
         """Returns whether the other nodes may have taken this one for dead in the last seconds."""
         is_overdue = bool(self.lease) and boot_time_s() > self._valid_until_s + self._margin_s
         return (is_overdue and self.expires) or time.monotonic() - within_s < self._lapsed_s
+
+    @property
+    def steady_s(self) -> float:
+        """For how long this node has followed the members without an outage. Others could reach etcd meanwhile too."""
+        since_s = max(self._steady_since_s, self._read_s)
+        return trio.current_time() - since_s if self.has_valid_lease else 0.0
+
+    def has_ended_long_ago(self, arena: int, lease: int) -> bool:
+        """Returns whether a node has lost a lease, and has had a further `lease_s` to come back and act."""
+        if any(record.lease == lease for record in self.members.values()):
+            return False  # the watch has not reported the end yet
+        unmoved_s = trio.current_time() - self._moved_s.get(arena, -math.inf)
+        return min(unmoved_s, self.steady_s) >= self.lease_s
 
     async def _on_records(self, kvs: list[Kv], all_at: int) -> None:
         """Updates `members`. *all_at*: *kvs* are the records of all nodes at this revision; 0: only changed ones."""
@@ -320,12 +337,21 @@ class Membership:
             self.lost.pop(name, None)
         if members == self.members:
             return
+        self._note_moves(members)
         self.members = members
         with self._state.index.transaction():
             self._state.set_members(members)
         self._local.members_changed()
         self._changed.set()
         self._changed = trio.Event()
+
+    def _note_moves(self, members: dict[str, NodeRecord]) -> None:
+        now_s = trio.current_time()
+        self._moved_s = {arena: s for arena, s in self._moved_s.items() if s > now_s - self.lease_s}
+        for name in members.keys() | self.members.keys():
+            old, new = self.members.get(name), members.get(name)
+            if old is None or new is None or old.lease != new.lease:
+                self._moved_s |= {record.arena: now_s for record in (old, new) if record}
 
     def was_found_dead(self, name: str) -> bool:
         """Returns whether a probe has ended the lease of a node a moment ago."""
@@ -339,7 +365,7 @@ class Membership:
 
         If etcd has lost its data, it has no records of nodes at first.
         """
-        return trio.current_time() > self._read_s + self._lease_s
+        return trio.current_time() > self._read_s + self.lease_s
 
     @property
     def is_elected(self) -> bool:

@@ -22,7 +22,7 @@
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
     _recall/<node>/           the log whose right another node has recalled last (replicator.cluster.names.recalls)
-    _lock/, _locker/          claims of flock(2); bound to the leases of their nodes (replicator.cluster.locks.queue)
+    _lock*/, _grace           claims of locks, and their grace period after a restore (replicator.cluster.locks.claims)
 
 Invariant: values from etcd are validated (BadRecord): another version of ckptfs, or a person with etcdctl, may have
 written them.

@@ -103,8 +103,8 @@ class ClusterMember:
 
     def build_locks(self, vfs: Vfs) -> FileLocks:
         """Builds the locks between nodes, `merger`, which takes turns in their queue, and `followed_files`."""
-        metadata, timeout_s = self.names.metadata, self._core.settings.read_timeout_s
-        queue = EtcdLockQueue(metadata, self.names.membership, timeout_s)
+        metadata = self.names.metadata
+        queue = EtcdLockQueue(metadata, self.names.membership)
         self.files = files = ClusterFiles(metadata)
         arenas = self.replicas.locations.arenas
         locks = FileLocks(vfs, queue, files, self._core.kernel.is_open)

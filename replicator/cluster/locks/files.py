@@ -7,17 +7,26 @@ first, the new file becomes an older version of that node's file, provided that 
 """
 
 import errno
+import logging
+import os
 import stat
 from weakref import WeakValueDictionary
 
 import trio
 
 from fs.errors import FsError
-from fs.types import Attr
+from fs.posix.slices import copy_sparse
+from fs.types import Attr, InodeNumber
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.inode_writer import record_of
-from replicator.cluster.names.records import Place, Record, View, name_key, replace
+from replicator.cluster.names.records import ROOT_PLACE, Place, Record, View, name_key, replace
 
+log = logging.getLogger("ckptfs.locks")
+
+LOCK_LOST = (
+    "this node counted as dead, so it has lost the lock on the file (close and fsync give EIO); "
+    "look for this version below .ckptfs-aside, and open and lock the file again"
+)
 _READ_WRITE = 0o6
 _LENDS_GROUP = stat.S_ISGID | stat.S_IWOTH  # anybody can create a file of the directory's group
 
@@ -48,17 +57,15 @@ class ClusterFiles:
         self._inodes.note_published(node)
 
     async def read_record(self, node: int) -> None:
-        if not self._catalog.is_offline:
-            with self._catalog.access.noticing_outage():
-                await self._catalog.read_inode(self._inodes.ino(node), recalls=True)
+        number = self._inodes.ino(node)
+        await self._catalog.access.ask(lambda: self._catalog.read_inode(number, recalls=True))
 
     async def is_newest(self, node: int) -> bool:
         if not self._inodes.is_unpublished(node):
             await self.read_record(node)
             return self._index.node_ids.current(node) == node
         for place in self._index.names(node):
-            if not self._catalog.is_offline:
-                await self._read_name(place)
+            await self._read_name(place)
             other = self._inodes.cache.name(place)
             if other is not None and other.size:
                 return False
@@ -90,7 +97,7 @@ class ClusterFiles:
 
         while True:
             found = await self._catalog.change(decide)
-            if found is None or found.ino == record.ino or self._catalog.is_offline:
+            if found is None or found.ino == record.ino:
                 break
             await self._read_name(place)  # a decision that changes nothing comes from the cache
             if self._inodes.cache.name(place) == found:
@@ -113,8 +120,8 @@ class ClusterFiles:
         self._inodes.note_ahead(new.ino, 0)
 
     async def _read_name(self, place: Place) -> None:
-        with self._catalog.access.noticing_outage():
-            self._inodes.learn(await self._metadata.transactions.read([name_key(place)]))
+        read = self._metadata.transactions.read
+        self._inodes.learn(await self._catalog.access.ask(read, [name_key(place)]))
 
     def _join(self, new: Attr, place: Place, existing: Record) -> None:
         """Makes a new file an older version of the one that has its name. Raises FsError EACCES."""
@@ -146,3 +153,57 @@ class ClusterFiles:
         joined = self._index.attr(new.ino) or new
         self._index.set_attr(joined._replace(version=existing.version, mtime_ns=existing.mtime_ns))
         self._inodes.make_current(new.ino, existing.links)
+
+    # lost locks
+
+    def fence(self, number: InodeNumber) -> set[int]:
+        places = self._index.names(self._inodes.node(number))
+        name = os.fsdecode(places[0][1]) if places else f"inode {number}"
+        log.warning("the lock on %s is lost: another node may have had it", name)
+        inodes, writing = self._inodes, self._inodes.open_files.writing_inodes()
+        numbers = {
+            inodes.ino(node) for node in writing if number in inodes.changes.locked_with(node)
+        }
+        return {node for each in numbers for node in self._fence_writers(each)}
+
+    def _fence_writers(self, number: InodeNumber) -> list[int]:
+        inodes, current = self._inodes, self._inodes.node(number)
+        nodes, places = [current, *self._index.node_ids.older(number)], self._index.names(current)
+        writers = list(filter(inodes.open_files.has_writers, nodes))
+        inodes.lost_lines.report_changes(number, LOCK_LOST)
+        if current in writers:
+            self._detach(current, places)
+        for node in (*writers, *filter(inodes.unions.is_running, nodes)):
+            self._catalog.edits.refuse(node, places[0] if places else ROOT_PLACE)
+        return writers
+
+    def _detach(self, node: int, places: list[Place]) -> None:
+        """Lets the names of an open file lead to its published version, under a new node id."""
+        inodes, number, own = self._inodes, self._inodes.ino(node), self._index.attr(node)
+        if own is None or not places:
+            return
+        self._catalog.save_version(own)
+        with inodes.transaction(2):
+            if not inodes.is_unpublished(node):
+                self._index.node_ids.replace(number, self._index.next_ino())
+            for place in places:
+                self._index.delete_dentry(*place)
+            self._index.set_attr(own._replace(nlink=0))
+            inodes.note_published(node)
+            keys = map(name_key, places)
+            inodes.apply([(key, known.value) for key in keys if (known := inodes.get(key))])
+        published = self._index.attr_by_number(number)
+        if published is None or published.cached:
+            return
+        # There may be no replica. A small version was kept, and of a large one the release keeps these bytes aside.
+        if (kept_fd := inodes.kept.open(node, published.version)) is None:
+            inodes.open_files.note_change(node)
+            return
+        arena = inodes.open_files.arena
+        with open(kept_fd, "rb", 0):
+            arena.create(published.ino)
+            with arena.opened(published.ino) as fd:
+                copy_sparse(kept_fd, fd, published.size)
+        arena.set_times(published.ino, published.atime_ns, published.mtime_ns)
+        with self._index.transaction():
+            self._index.set_cached(published.ino, 1, arena.stat(published.ino).st_blocks)

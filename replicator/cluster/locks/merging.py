@@ -23,7 +23,7 @@ from fs.cache.arena import data_name
 from fs.cache.open_files import Stamp
 from fs.checkpoints.aside import CONFLICT, folder_name
 from fs.errors import FsError
-from fs.metadata.catalog import EditOvertaken, EditRefused
+from fs.metadata.catalog import EditOvertaken, EditRefused, LockLost
 from fs.metadata.paths import ObjectKeys
 from fs.posix.changes import decode
 from fs.posix.lock_rights import Need, Right, Rights
@@ -42,6 +42,7 @@ from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Attr, Change, InodeNumber, Op
 from replicator.cluster.locks.files import ClusterFiles
+from replicator.cluster.locks.upkeep import MERGES
 from replicator.cluster.names.closing import Publication, decide_close
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.lost_lines import TWO_EDITORS
@@ -50,7 +51,6 @@ from replicator.tree import FileTree
 
 log = logging.getLogger("ckptfs.cluster")
 
-SCOPE = ".m"  # in the queue of locks
 WAIT_S, RETRY_S = (
     300.0,
     0.2,
@@ -131,7 +131,7 @@ class Merger:
     @contextlib.asynccontextmanager
     async def _turn(self, number: InodeNumber) -> AsyncIterator[None]:
         async with self._busy.setdefault(number, trio.Lock()):
-            right = Right(self._rights, number, SCOPE, lambda: Need.WRITE)
+            right = Right(self._rights, number, MERGES, lambda: Need.WRITE)
             try:
                 with trio.move_on_after(WAIT_S), contextlib.suppress(FsError):
                     while self._is_live(self._inodes.me.arena):  # a claim needs a lease
@@ -194,7 +194,7 @@ class Merger:
                 await self._catalog.set_attr(self._next_version(node))  # reports the lost lines
             else:
                 await self._displace(node, newest.ino)
-        return True
+        return node not in self._changes.fenced  # meanwhile; the next try reports it
 
     async def _restore_log(self, node: int) -> None:
         """Opens a log that cannot be read. That brings back its newest copy, or follows the store."""
@@ -338,9 +338,12 @@ class Merger:
         """Keeps an edit aside, and again if its writers have gone on. Raises EditRefused."""
         is_open, stamp = self._open_files.is_open, self._open_files.stamp(node)
         self._refused_as = {ino: old for ino, old in self._refused_as.items() if is_open(ino)}
-        if self._refused_as.get(node) != stamp:
+        is_fenced = node in self._changes.fenced
+        if self._refused_as.get(node) != stamp and (self._observe(node).size or not is_fenced):
             self._refused_as[node] = stamp
             await self._keep_aside(node)
+        if is_fenced:
+            raise LockLost
         await self._catalog.refuse_edit(node)
         raise EditRefused
 

@@ -12,9 +12,8 @@ from fs.metadata.node_ids import MAX_OLDER
 from fs.posix import locked_files, locks
 from fs.posix.locks import LockCall, Signals
 from fs.types import FH_INO_MASK, Op
-from mount.config.settings import Settings
 from replicator.cluster.etcd import below
-from replicator.cluster.locks.queue import COMPARE_S
+from replicator.cluster.locks.upkeep import COMPARE_S
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import ETCD
 
@@ -27,11 +26,11 @@ class File:
     def __init__(self, node, fh, uid):
         self.node, self.fh, self.uid, self.owner = node, fh, uid, next(numbers)
 
-    async def lock(self, *, shared=False, wait=False, is_busy=False):
+    async def lock(self, *, shared=False, wait=False, is_busy=False, signals=None):
         """Returns None, or the name of the errno."""
         call = LockCall(self.owner, self.fh, self.uid, next(numbers), not shared, wait, is_busy)
         try:
-            await self.node._call(lambda: self.node.locks.lock(call, Signals()))
+            await self.node._call(lambda: self.node.locks.lock(call, signals or Signals()))
         except OSError as error:
             return errno.errorcode[error.errno]
         return None
@@ -149,41 +148,67 @@ def test_a_lock_ends_with_the_lease_of_its_node():
         assert await waiting.lock() == "EAGAIN"
         a.power_off()
         result, took_s = await seconds_of(waiting.lock(wait=True))
-        assert result is None and LEASE_S / 2 < took_s < LEASE_S + 1
+        assert result is None and 1.5 * LEASE_S < took_s < 2 * LEASE_S + 1  # and its grace period
 
     run(story)
 
 
-def test_locks_exclude_on_one_node_while_etcd_is_unreachable():
+@pytest.mark.parametrize("wait", [False, True])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_lock_waits_while_etcd_is_unreachable(wait, is_held):
     async def story(cluster):
         a, b = await add(cluster, 2)
-        await a.listdir("")
-        (before,) = await open_on(a, path="g")
-        await before.lock()
+        await a.write("f", b"data")
+        held, waiting = await open_on(a, b)
+        await (held.lock() if is_held else cluster.sleep(0))
+        b.cut(ETCD)
+        results = []
+
+        async def lock():
+            results.append(await waiting.lock(wait=wait))
+
+        cluster.nursery.start_soon(lock)
+        await cluster.sleep(6 * LEASE_S)
+        assert not results
+        b.heal()
+        await cluster.sleep(LEASE_S)
+        assert results == ([None] if not is_held else [] if wait else ["EAGAIN"])
+        await held.unlock()
+        await cluster.until(lambda: results)
+
+    run(story)
+
+
+@pytest.mark.parametrize("wait", [False, True])
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_signal_ends_the_wait_for_etcd(wait, is_new):
+    async def story(cluster):
+        a, b = await add(cluster, 2)
+        await a.write("g" if is_new else "f", b"data")
+        (file,) = await open_on(a)
+        a.cut(ETCD)
+        signals = Signals(trio.current_time() + 3 * LEASE_S)
+        result, took_s = await seconds_of(file.lock(wait=wait, signals=signals))
+        assert result == "EINTR" and 3 * LEASE_S <= took_s < 3 * LEASE_S + 2
+        a.heal()
+        assert await (await open_on(b))[0].lock() is None
+        assert await file.lock() == "EAGAIN"
+
+    run(story)
+
+
+def test_an_unlock_during_an_outage_takes_effect_after_it():
+    async def story(cluster):
+        a, b = await add(cluster, 2)
+        released, waiting = await open_on(a, b)
+        await released.lock()
+        await released.node._call(lambda: a.locks.contents.publish(released.fh))
         cluster.etcd.is_up = False
-        first, second = await open_on(a, a)
-        assert await seconds_of(first.lock(wait=True)) == (None, 0)
-        assert await second.lock() == "EAGAIN"
-        await before.unlock()
+        await released.unlock()
         await cluster.sleep(3 * LEASE_S)
         cluster.etcd.is_up = True
-        await cluster.sleep(LEASE_S)
-        assert await (await open_on(b))[0].lock() == "EAGAIN"
-        assert await (await open_on(b, path="g"))[0].lock() is None
-
-    run(story)
-
-
-def test_a_lock_of_another_node_is_not_granted_in_an_outage():
-    async def story(cluster):
-        a, b = await add(cluster, 2)
-        held, waiting = await open_on(a, b)
-        await held.lock()
-        assert await waiting.lock() == "EAGAIN"
-        b.cut(ETCD)
-        assert await waiting.lock() == "EAGAIN"
-        result, took_s = await seconds_of(waiting.lock(wait=True))
-        assert result == "ENOLCK" and took_s < Settings().read_timeout_s
+        await cluster.until(lambda: not keys_of_locks(cluster))
+        assert await waiting.lock() is None
 
     run(story)
 
@@ -196,7 +221,8 @@ def test_the_writes_of_an_outage_precede_the_next_lock():
         assert await waiting.lock() == "EAGAIN"
         a.append(held.fh, b"data")
         a.cut(ETCD)
-        await held.unlock()
+        cluster.nursery.start_soon(held.unlock)
+        await cluster.sleep(LEASE_S / 2)
         a.heal()
         assert await waiting.lock(wait=True) is None
         assert waiting.read() == b"data"
@@ -423,6 +449,7 @@ def test_nothing_grows_with_the_number_of_locks():
         for node in (a, b):
             count = node.parts.vfs.index.db.execute("SELECT count(*) FROM node").fetchone()[0]
             assert count <= MAX_OLDER + 1
-            assert not node.locks._files and not node.locks._queue._entered
+            assert not node.locks._files and not node.locks._queue._own.entered
+            assert not node.parts.cluster.names.metadata.inodes.lock_keys
 
     run(story)

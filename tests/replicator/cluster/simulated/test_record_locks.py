@@ -2,6 +2,7 @@
 
 import errno
 
+import pytest
 import trio
 
 from fs.posix import lock_rights, record_locks
@@ -20,7 +21,7 @@ async def ignore(node):
     pass
 
 
-async def fcntl(file, kind, *, wait=False, byte=BYTE):
+async def fcntl(file, kind, *, wait=False, byte=BYTE, signals=None):
     """Returns None, or the name of the errno. *kind*: "read", "write" or "unlock"."""
     records = file.node.locks.records
     wanted = Range(file.owner, byte, byte, kind == "write", file.fh & FH_INO_MASK, uid=file.uid)
@@ -32,7 +33,7 @@ async def fcntl(file, kind, *, wait=False, byte=BYTE):
 
     async def call():
         if not at_once(wanted):
-            await slowly(RangeCall(wanted, wait, Signals(), ignore))
+            await slowly(RangeCall(wanted, wait, signals or Signals(), ignore))
 
     try:
         await file.node._call(call)
@@ -112,12 +113,32 @@ def test_a_right_ends_with_the_lease_of_its_node():
         a.cut(ETCD)
         result, waited_s = await seconds_of(fcntl(second, "write", wait=True))
         a.heal()
-        assert result is None and LEASE_S / 2 < waited_s < 2 * LEASE_S
+        assert result is None and 1.5 * LEASE_S < waited_s < 2 * LEASE_S + 1
         with trio.fail_after(10 * LEASE_S):
             while a.parts.cluster.catalog.is_offline:
                 await cluster.sleep(1)
         await fcntl(first, "unlock")
-        assert await fcntl(first, "write") == "EAGAIN"
+        assert await fcntl(first, "write") == "EIO"
+        assert await fcntl((await open_on(a))[0], "write") == "EAGAIN"
+
+    run(story)
+
+
+@pytest.mark.parametrize("has_right", [False, True])
+def test_no_range_is_granted_without_etcd_until_a_signal(has_right):
+    async def story(cluster):
+        (a,) = await add(cluster, 1)
+        await a.write("f", b"data")
+        first, second = await open_on(a, a)
+        await (fcntl(first, "write") if has_right else cluster.sleep(0))
+        a.cut(ETCD)
+        await cluster.sleep(1)
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
+        signals = Signals(trio.current_time() + 3 * LEASE_S)
+        result, waited_s = await seconds_of(fcntl(second, "write", byte=0, signals=signals))
+        assert result == "EINTR" and waited_s < 3 * LEASE_S + 2
+        a.heal()
+        assert await fcntl(second, "write", byte=0) is None
 
     run(story)
 

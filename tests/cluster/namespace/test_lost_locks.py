@@ -1,0 +1,142 @@
+"""Locks of real mounts while leases end, and while etcd is silent."""
+
+import contextlib
+import fcntl
+import os
+import signal
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+
+from replicator.cluster.etcd import Etcd, below
+from replicator.cluster.joining import read_members
+from replicator.cluster.locks.claims import LEASED
+from replicator.cluster.schema import prefix_of
+from tests.fs.posix.lib import end_children, outcome, spawn
+from tests.support.waiting import DEADLINE_S, wait_until
+
+EX, NB = fcntl.LOCK_EX, fcntl.LOCK_NB
+BOTH_KINDS = pytest.mark.parametrize("lock", [fcntl.flock, fcntl.lockf], ids=["flock", "lockf"])
+
+
+@pytest.fixture(autouse=True)
+def _children():
+    yield
+    end_children()
+
+
+@contextlib.contextmanager
+def paused(mount):
+    """Stops the worker. Start no process meanwhile: it would wait to close the files that it inherits."""
+    pid = mount.worker_pid
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@BOTH_KINDS
+def test_a_lock_survives_when_etcd_revokes_all_leases(nodes_own_etcd, lock):
+    one, two = (nodes_own_etcd.add(name) for name in "ab")
+    etcd = Etcd(nodes_own_etcd.etcd.endpoints, prefix_of(nodes_own_etcd.url.rpartition("/")[2]))
+    (one.path / "f").write_bytes(b"old")
+    with (
+        open(one.path / "f", "r+b", 0) as file,
+        open(two.path / "f", "r+b") as other,
+        ThreadPoolExecutor() as pool,
+    ):
+        lock(file, EX)
+        with paused(one):
+            for record in trio.run(read_members, etcd).values():
+                trio.run(etcd.revoke, record.lease)
+            rival = pool.submit(outcome, lock, other, EX | NB)
+            wait_until(lambda: trio.run(etcd.get_range, *below(LEASED))[0], "the rival's claim")
+        assert rival.result() == "EAGAIN"
+        file.write(b"new")
+        os.fsync(file)
+        assert (two.path / "f").read_bytes() == b"new"
+
+
+@pytest.mark.timed
+@BOTH_KINDS
+@pytest.mark.parametrize("lane", ["plain", "passthrough"])
+def test_a_process_that_has_lost_its_lock_cannot_write_on(nodes, lock, lane):
+    one, two = nodes.add("a", lane=lane), nodes.add("b")
+    here, there = one.path / "f", two.path / "f"
+    fd = os.open(here, os.O_WRONLY | os.O_CREAT)
+    lock(fd, EX)
+    os.write(fd, b"old")
+    os.fsync(fd)
+    assert there.read_bytes() == b"old"
+    os.write(fd, b" stale")
+    with open(there, "rb", 0) as file:
+        with paused(one):
+            lock(file, fcntl.LOCK_SH)
+        assert outcome(os.fsync, fd) == "EIO"
+        for _ in range(2):
+            # with passthrough, the kernel writes without asking
+            assert outcome(os.write, fd, b" more") == "EIO" or one.lane == "passthrough"
+            assert [outcome(os.fsync, fd), outcome(lock, fd, EX | NB)] == ["EIO"] * 2
+            assert [path.read_bytes() for path in (here, there)] == [b"old"] * 2
+            one.wait_new_worker(one.kill_worker())
+        assert outcome(os.close, fd) == "EIO"
+    assert [path.read_bytes() for path in (here, there)] == [b"old"] * 2
+    assert "the lock on f is lost" in one.log(100_000)
+    with open(here, "ab") as file:
+        lock(file, EX)
+        file.write(b" again")
+    assert there.read_bytes() == b"old again"
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_sqlite_commits_nothing_under_a_lost_lock(nodes, mode):
+    one, two = (nodes.add(name) for name in "ab")
+
+    def connect(mount):
+        return contextlib.closing(
+            sqlite3.connect(mount.path / "db", timeout=DEADLINE_S, isolation_level=None)
+        )
+
+    def rows(mount):
+        with connect(mount) as database:
+            assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+            return [value for (value,) in database.execute("SELECT * FROM t")]
+
+    with connect(one) as stale:
+        stale.executescript(
+            f"PRAGMA journal_mode={mode}; CREATE TABLE t(x); INSERT INTO t VALUES('old')"
+        )
+        assert rows(two) == ["old"]
+        stale.executescript("BEGIN IMMEDIATE; INSERT INTO t VALUES('stale')")
+        with paused(one), connect(two) as database:
+            database.execute("INSERT INTO t VALUES('new')")
+        with pytest.raises(sqlite3.OperationalError):
+            stale.execute("COMMIT")
+    assert [rows(one), rows(two)] == [["old", "new"]] * 2
+
+
+@BOTH_KINDS
+def test_a_lock_waits_for_etcd_until_a_signal(nodes_own_etcd, lock):
+    mount, (member,) = nodes_own_etcd.add("a"), nodes_own_etcd.etcd.members
+    (mount.path / "f").write_bytes(b"old")
+
+    def until_signal(file):
+        def give_up(*_):
+            raise LookupError
+
+        signal.signal(signal.SIGALRM, give_up)
+        signal.alarm(1)
+        with pytest.raises(LookupError):
+            lock(file, EX | NB)
+
+    with open(mount.path / "f", "r+b") as first, open(mount.path / "f", "rb") as second:
+        member.stop()
+        try:
+            spawn(lambda: until_signal(first)).result()
+        finally:
+            member.go_on()
+        lock(second, fcntl.LOCK_SH)
