@@ -337,6 +337,20 @@ def test_nothing_is_published_under_a_lost_lock(lock, has_rival_written, is_sync
 
 
 @BOTH_KINDS
+def test_a_paused_node_publishes_nothing_before_it_notices(lock):
+    async def story(cluster):
+        held, rival = await begin(cluster, lock)
+        held.node.append(held.fh, b" stale")
+        held.node.freeze()
+        assert await lock(rival, wait=True) is None
+        held.node.heal()
+        assert await fsync(held) == "EIO"
+        assert await rival.node.read("f") == b"old"
+
+    run(story)
+
+
+@BOTH_KINDS
 def test_a_lock_is_lost_although_its_rival_has_ended(lock):
     async def story(cluster):
         held, rival = await begin(cluster, lock, b"")
