@@ -117,6 +117,12 @@ class Interrupts:
         if call is not None and not call.thread and call.opcode == protocol.WRITE:
             call.signalled_s = min(call.signalled_s, trio.current_time())
 
+    def note_eintr(self, unique: int) -> None:
+        """Precedes the EINTR of a lock that has ended by itself. After Ctrl-C, the closes must not wait either."""
+        call = self._waiting.get(unique)
+        if call is not None and call.thread and has_ctrl_c(call.thread):
+            self._interrupted_s[call.thread] = trio.current_time()
+
     async def run(self) -> None:
         while True:
             # an exit closes one file after the other

@@ -43,7 +43,10 @@ def _range_of(lock: protocol.LockRequest) -> Range:
 
 
 class LockRequests:
-    """Executes requests on *locks*. *on_answered*: called with the number of a request after its reply is sent."""
+    """Executes requests on *locks*.
+
+    *on_answered* gets the number of a request after its reply is sent, and *on_eintr* before that of EINTR is.
+    """
 
     def __init__(
         self,
@@ -51,6 +54,7 @@ class LockRequests:
         locks: FileLocks,
         backings: BackingFiles,
         on_answered: Callable[[int], None],
+        on_eintr: Callable[[int], None],
     ) -> None:
         self.starting = 0  # tasks that have not had a turn yet
         self._running: dict[int, Signals] = {}
@@ -58,7 +62,7 @@ class LockRequests:
         self._device_fd = device_fd
         self._locks = locks
         self._backings = backings
-        self._on_answered = on_answered
+        self._on_answered, self._on_eintr = on_answered, on_eintr
         self._closing: dict[int, Claim] = {}  # by the number of the RELEASE
         self._releasing: dict[int, tuple[int, int]] = {}  # the same for fcntl: node id and opening
         self._records = locks.records
@@ -152,6 +156,8 @@ class LockRequests:
         except Exception:
             log.exception("a lock failed; the application gets EIO")
             code = errno.EIO
+        if code == errno.EINTR:
+            self._on_eintr(unique)
         if code != errno.EAGAIN:  # a lock that is taken is no failure
             self._backings.stats.failed(code)
         self._backings.send(
