@@ -118,7 +118,7 @@ class ClusterNames:
         self.election = Election(self.membership, self.metadata, self.leader, self.is_in_pair)
 
     def is_in_pair(self) -> bool:
-        """Returns whether the loss of one other node would leave this one offline, with nobody to ask.
+        """Returns whether the loss of one other node would leave this one without etcd, and with the only copy.
 
         It then follows all names and objects, like the elected node. A job recovers its quorum instead.
         """

@@ -1,12 +1,10 @@
 """The reads and changes of names that the calls of programs make. They wait for etcd, and raise FsError."""
 
-import contextlib
 import errno
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 
 from fs.errors import FsError
 from fs.types import Op
-from replicator.cluster.etcd import Unavailable
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import Listings
 from replicator.cluster.names.records import View
@@ -31,13 +29,6 @@ class EtcdAccess:
     @property
     def is_offline(self) -> bool:
         return self._transactions.hard_mount.is_offline
-
-    @contextlib.contextmanager
-    def noticing_outage(self) -> Iterator[None]:
-        try:
-            yield
-        except Unavailable as error:
-            raise FsError(errno.EIO, str(error)) from None
 
     async def read(self, keys: Iterable[bytes]) -> None:
         """Reads keys into the cache, and all names of a directory whose head is a key."""

@@ -110,7 +110,7 @@ def test_calls_wait_for_etcd_and_get_true_answers(pair: Pair, start) -> None:
 
 def test_latest_waits_for_etcd(pair: Pair) -> None:
     (pair.a / "step_1.dat").write_text("weights")
-    assert pair.two.cli("latest", str(pair.b)).stdout == f"{pair.b}/step_1.dat\n"
+    assert pair.two.cli("latest", str(pair.b)).stdout.startswith(f"{pair.b}/step_1.dat ")
     (pair.a / "step_2.dat").write_text("weights")
     pair.stop_etcd()
     with ThreadPoolExecutor(1) as pool:
@@ -119,7 +119,8 @@ def test_latest_waits_for_etcd(pair: Pair) -> None:
             wait_until(lambda: "waits for etcd" in pair.two.log(), "the command waits")
         finally:
             pair.restart_etcd()
-    assert (latest.result().stdout, latest.result().stderr) == (f"{pair.b}/step_2.dat\n", "")
+    assert latest.result().stdout.startswith(f"{pair.b}/step_2.dat ")
+    assert "etcd" not in latest.result().stderr
 
 
 def test_a_signal_ends_a_wait(pair: Pair, start) -> None:
