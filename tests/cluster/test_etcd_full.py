@@ -1,5 +1,6 @@
 """etcd is nearly full, then full: one user gets EDQUOT, others can save, and `ckptfs status` shows the remedy."""
 
+import contextlib
 import errno
 import os
 import time
@@ -35,6 +36,25 @@ def fill(top: Path) -> int:
             assert error.errno == errno.EDQUOT
             return number
     raise AssertionError("no quota error")
+
+
+def test_a_full_etcd_refuses_changes_and_accepts_deletions(make_cluster, tmp_path):
+    async def fill_etcd():
+        client = Etcd(etcd.endpoints)
+        for number in range(1000):
+            await client.txn(Txn().put(b"/another application/%d" % number, bytes(1 << 20)))
+
+    with contextlib.closing(EtcdCluster(tmp_path / "etcd", quota_bytes=QUOTA_BYTES // 2)) as etcd:
+        mount = make_cluster(etcd).add("a")
+        for name in "old", "kept":
+            (mount.path / name).write_text(name)
+        with pytest.raises(OutOfSpace):
+            trio.run(fill_etcd)
+        with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
+            (mount.path / "new").mkdir()
+        (mount.path / "old").unlink()
+        assert os.listdir(mount.path) == ["kept"]
+        assert (mount.path / "kept").read_text() == "kept"
 
 
 @pytest.mark.long

@@ -177,6 +177,7 @@ def _find_newest(
         )
         if not checkpoints.is_offline:  # else other nodes may have newer files
             break
+        on_progress("waiting for etcd")
         time.sleep(RETRY_S)
 
     def is_usable(checkpoint: Checkpoint) -> bool:

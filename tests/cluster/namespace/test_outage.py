@@ -116,11 +116,11 @@ def test_latest_waits_for_etcd(pair: Pair) -> None:
     with ThreadPoolExecutor(1) as pool:
         latest = pool.submit(pair.two.cli, "latest", str(pair.b))
         try:
-            wait_until(lambda: "waits for etcd" in pair.two.log(), "the command waits")
+            with pytest.raises(TimeoutError):
+                latest.result(10)
         finally:
             pair.restart_etcd()
     assert latest.result().stdout.startswith(f"{pair.b}/step_2.dat ")
-    assert "etcd" not in latest.result().stderr
 
 
 def test_a_signal_ends_a_wait(pair: Pair, start) -> None:
