@@ -10,12 +10,12 @@ import shlex
 
 from fs.policy.rules import Policy
 from mount.config import active
-from mount.leftovers.leftover_files import UNSAVED, LeftoverFiles
 from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
 from mount.lifecycle import discard_arena, rename_aside
 from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import RESCUE_FILE
 from replicator.cluster.cluster_state import belongs_to_cluster
+from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles
 
 
 def rescue_other_cluster(run: RunDir, cluster_id: str) -> str:

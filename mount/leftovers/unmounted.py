@@ -16,10 +16,10 @@ from fs.storage.base import ObjectStore
 from fs.storage.options import S3Options, open_store
 from mount.config import active
 from mount.console.output import count_text
-from mount.leftovers.leftover_files import LeftVersion
 from mount.lifecycle import MountBusy
 from mount.system.run_dir import RunDir
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
+from replicator.writeback.leftover_files import LeftVersion
 
 ERRORS = (CkptfsError, OSError, sqlite3.Error)
 

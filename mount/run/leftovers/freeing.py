@@ -19,7 +19,6 @@ from fs.policy.rules import Policy
 from fs.storage.owner import last_owner
 from mount.config import active
 from mount.console.output import say
-from mount.leftovers.leftover_files import UNSAVED, LeftoverFiles
 from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
 from mount.lifecycle import MountBusy, discard_arena, rename_aside
 from mount.run.node import opening, places, unmounting
@@ -29,6 +28,7 @@ from mount.run.restart.surviving import retire_state
 from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import OWNERS_FILE
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
+from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles
 
 LIMIT_S = 120  # for this program; the next job with one of its stores waits for its lock
 _S3_FLAGS = {"endpoint_url": "--s3-endpoint", "region": "--s3-region", "profile": "--s3-profile"}

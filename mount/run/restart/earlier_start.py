@@ -25,7 +25,6 @@ from fs.storage.checksums import digest
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.owner import Owner, last_owner
 from fs.types import ROOT_INO, Attr
-from mount.leftovers.leftover_files import series_in
 from mount.pending_uploads import find_pending_uploads
 from mount.run.node.start_waits import is_outage
 from mount.run.restart.store_changes import (
@@ -39,6 +38,7 @@ from mount.run.restart.store_changes import (
     word_for,
 )
 from mount.system.run_dir import RunDir
+from replicator.writeback.leftover_files import series_in
 from replicator.writeback.transfer.collisions import LEFT_BY_KILL, Collision, record_collisions
 from replicator.writeback.transfer.proof import KnownObject
 

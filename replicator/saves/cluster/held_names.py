@@ -1,6 +1,6 @@
 """Tells a node the keys of the checkpoint files that it holds. A replica itself has only an inode number.
 
-They serve only to name and free the files of a job whose etcd has ended (mount.run.leftovers.leftover_files).
+They serve only to name, free and rescue files without etcd (replicator.writeback.leftover_files).
 """
 
 import contextlib

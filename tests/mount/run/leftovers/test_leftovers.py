@@ -13,9 +13,9 @@ import pytest
 
 from fs.checkpoints.records import pack, unpack
 from fs.storage.manifests import ListedFile, Manifest
-from mount.leftovers.leftover_files import supersedes
 from replicator.saves.cluster.held_names import ORDER_BYTES, with_names
 from replicator.saves.cluster.keys import Hold
+from replicator.writeback.leftover_files import supersedes
 from tests.mount.run.lib import Task
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_directory_is_truth import TOOLS, bare, in_bucket, killed, start_on
