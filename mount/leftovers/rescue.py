@@ -15,7 +15,7 @@ from mount.lifecycle import discard_arena, rename_aside
 from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import RESCUE_FILE
 from replicator.cluster.cluster_state import belongs_to_cluster
-from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles
+from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, folder_for
 
 
 def rescue_other_cluster(run: RunDir, cluster_id: str) -> str:
@@ -40,7 +40,7 @@ def _free(aside: RunDir) -> str:
         with opened(aside) as index:
             files = LeftoverFiles(aside.arena, index, store_of(aside, index))
             left = files.keep_only_unsaved(policy)
-            folder = os.path.join(aside.mountpoint(), f"unsaved-{first_owner(index)[:8]}")
+            folder = os.path.join(aside.mountpoint(), folder_for(first_owner(index)))
         if not left:
             discard_arena(aside)
             return ""

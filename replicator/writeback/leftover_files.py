@@ -1,4 +1,4 @@
-"""Frees the contents in the RAM of an ended mount that its store has, or has superseded. Slow to import.
+"""Finds the contents in RAM that the store lacks, without etcd, and frees the others in an ended mount. Slow to import.
 
 Invariants:
 - The store has a version if the index records its upload, or if an object has its version, size and time.
@@ -33,7 +33,7 @@ from fs.storage.base import (
     StoreRefused,
     as_directory,
 )
-from fs.storage.checksums import hash_file
+from fs.storage.checksums import Digests, hash_file
 from fs.storage.directory.attributes import is_plain
 from fs.storage.manifests import ListedFile, Manifest, read_record
 from fs.storage.object_metadata import parse_metadata
@@ -50,7 +50,10 @@ PARTIAL = ".partial"  # ends the name of a file that was still being written
 
 
 class LeftVersion(NamedTuple):
-    """One version of the file *node*. *paths*: its names in the arena. *version*: None if it was still open."""
+    """One version of the file *node*. *paths*: its names in the arena. *version*: None if it was still open.
+
+    *recorded*, *digests*: the keys of its uploads and its checksums, as far as the index has them.
+    """
 
     paths: list[Path]
     keys: list[str]
@@ -58,6 +61,18 @@ class LeftVersion(NamedTuple):
     version: int | None
     size: int
     mtime_ns: int
+    recorded: list[str]
+    digests: Digests | None
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the file was replaced or deleted, and only a hold keeps this version."""
+        return self.paths[0].parent.name == HELD
+
+
+def folder_for(owner_id: str) -> str:
+    """Returns the folder of the store for the files of a cluster. In their old places, they could undo later work."""
+    return f"{UNSAVED}-{owner_id[:8]}"
 
 
 def series_in(index: Index) -> list[SeriesRecord]:
@@ -92,7 +107,10 @@ def supersedes(manifest: Manifest, key: str, mtime_ns: int) -> bool:
 
 
 class LeftoverFiles:
-    """The contents in a locked *arena*. *store*: None if it cannot be read. Raises CkptfsError, OSError."""
+    """The contents in an *arena*. *store*: None if it cannot be read. Raises CkptfsError, OSError.
+
+    Only `versions`, `keys_of` and `is_stored` may be used while the arena is mounted.
+    """
 
     def __init__(self, arena: Path, index: Index, store: ObjectStore | None) -> None:
         index.index_names()
@@ -102,11 +120,16 @@ class LeftoverFiles:
         self._store = store
         self._infos: dict[str, ObjectInfo | None] = {}
 
+    @property
+    def has_store(self) -> bool:
+        """Whether the store has answered each request so far."""
+        return self._store is not None
+
     def evict_stored(self) -> list[LeftVersion]:
         """Keeps the arena fit for a warm start. Returns the contents that the store may lack."""
         left = []
         for contents in self._contents():
-            if not self._is_stored(contents):
+            if not self.is_stored(contents):
                 left.append(contents)
             elif contents.size > SMALL_BYTES:
                 self._free(contents)
@@ -118,7 +141,7 @@ class LeftoverFiles:
         left = [
             one
             for one in everything
-            if not (self._is_stored(one) or self._is_superseded(one, policy))
+            if not (self.is_stored(one) or self._is_superseded(one, policy))
         ]
         if not left:
             return []
@@ -157,7 +180,7 @@ class LeftoverFiles:
         left = []
         for contents in self._contents():
             names = named.get(_identity(contents.paths[0]), [])
-            if self._is_stored(contents) or (policy and self._is_superseded(contents, policy)):
+            if self.is_stored(contents) or (policy and self._is_superseded(contents, policy)):
                 for link in names:
                     link.unlink()
                     with contextlib.suppress(OSError):
@@ -173,11 +196,22 @@ class LeftoverFiles:
         return left
 
     def _contents(self) -> list[LeftVersion]:
+        return [contents for contents in self.versions() if contents.size]
+
+    def versions(self) -> Iterator[LeftVersion]:
+        """Yields the complete contents, also empty ones. A later step can add to the *paths* of an earlier one."""
+        by_file: dict[tuple[int, int], LeftVersion] = {}
+        for identity, contents in self._named_paths():
+            if (first := by_file.setdefault(identity, contents)) is contents:
+                yield contents
+            else:
+                first.paths.extend(contents.paths)
+
+    def _named_paths(self) -> Iterator[tuple[tuple[int, int], LeftVersion]]:
         index, paths = self._index, ObjectKeys(self._index)
         saved = read_names(index) | {
             file.id: file.key for series in series_in(index) for file in series.files()
         }
-        by_file: dict[tuple[int, int], LeftVersion] = {}
         for path in (self._arena / DATA).iterdir():
             if (attr := index.attr(int(path.name))) is None or not attr.cached:
                 continue
@@ -187,16 +221,23 @@ class LeftoverFiles:
             if (key := saved.get(index.version_id(attr.ino, attr.version))) and key not in keys:
                 keys = [*(old for old in keys if not any(map(is_temporary, old.split("/")))), key]
             version = attr.version if state == (attr.size, attr.mtime_ns) else None
-            contents = LeftVersion([], keys, attr.ino, version, *state)
-            by_file.setdefault(_identity(path), contents).paths.append(path)
+            yield self._describe(path, status, keys, attr.ino, version)
         for path in (self._arena / HELD).glob("*-*"):
             ino, _, number = path.name.partition("-")
             if ino.isdigit() and number.isdigit():
                 held, status = (InodeNumber(int(ino)), int(number)), _status(path)
                 keys, node = [saved[held]] if held in saved else [], index.node_ids.node(held[0])
-                contents = LeftVersion([], keys, node, held[1], status.st_size, status.st_mtime_ns)
-                by_file.setdefault(_identity(path), contents).paths.append(path)
-        return [contents for contents in by_file.values() if contents.size]
+                yield self._describe(path, status, keys, node, held[1])
+
+    def _describe(
+        self, path: Path, status: os.stat_result, keys: list[str], node: int, version: int | None
+    ) -> tuple[tuple[int, int], LeftVersion]:
+        recorded = [row.key for row in self._objects.of(node) if row.version == version]
+        digests = None if version is None else self._objects.digests(node, version)
+        contents = LeftVersion(
+            [path], keys, node, version, status.st_size, status.st_mtime_ns, recorded, digests
+        )
+        return (status.st_dev, status.st_ino), contents
 
     def _free(self, contents: LeftVersion) -> None:
         for path in contents.paths:
@@ -205,32 +246,35 @@ class LeftoverFiles:
                     self._index.set_cached(int(path.name), 0, 0)
             _remove(path)
 
+    def keys_of(self, contents: LeftVersion) -> list[str]:
+        """Returns the paths that a version gets in a folder of unsaved files."""
+        is_partial = contents.version is None and not self._is_output(contents)
+        return [key + PARTIAL * is_partial for key in contents.keys]
+
     def _name(self, contents: LeftVersion) -> None:
         path, top = contents.paths[0], self._arena / UNSAVED
-        keys = (
-            key + PARTIAL * (contents.version is None and not self._is_output(contents))
-            for key in contents.keys
-        )
-        places = [
-            top.joinpath(*map(os.fsdecode, names)) for names in map(path_of_key, keys) if names
-        ]
+        paths = map(path_of_key, self.keys_of(contents))
+        places = [top.joinpath(*map(os.fsdecode, names)) for names in paths if names]
         if not sum(_link(path, place) for place in places):
             _link(path, top / UNNAMED / path.name)
 
-    def _is_stored(self, contents: LeftVersion) -> bool:
-        """Returns whether the store has a version, or had it under its name until the user decided otherwise."""
+    def is_stored(self, contents: LeftVersion, outside: str | None = None) -> bool:
+        """Returns whether the store has a version, or had it under its name until the user decided otherwise.
+
+        *outside*: objects with this prefix do not count. Blocks, and does not use the index.
+        """
         if contents.version is None:
             return False
-        recorded = [
-            row.key for row in self._objects.of(contents.node) if row.version == contents.version
-        ]
-        is_retired = contents.paths[0].parent.name == HELD
-        if recorded and (is_retired or not set(recorded).isdisjoint(contents.keys[:1])):
+        recorded = contents.recorded
+        if recorded and (contents.is_retired or not set(recorded).isdisjoint(contents.keys[:1])):
             return True
         # in a cluster, only the elected node knows all uploads
         if any(self._has_version(key, contents) for key in (*contents.keys, *recorded)):
             return True
-        return any(self._has_bytes(key, contents) for key in self._similar_keys(contents))
+        keys = self._similar_keys(contents)
+        return any(
+            self._has_bytes(key, contents) for key in keys if not key.startswith(outside or ())
+        )
 
     def _has_version(self, key: str, contents: LeftVersion) -> bool:
         if (info := self._head(key)) is None or info.size != contents.size:
@@ -242,7 +286,7 @@ class LeftoverFiles:
         """Compares the checksums too: two shards of one save can agree in all else."""
         if (info := self._head(key)) is None or not self._has_version(key, contents):
             return False
-        if (digests := self._objects.digests(contents.node, contents.version or 0)) is None:
+        if (digests := contents.digests) is None:
             with contents.paths[0].open("rb") as file:
                 digests, _ = hash_file(file.fileno(), contents.size)
         return digests == parse_metadata(info.meta, info.size).digests

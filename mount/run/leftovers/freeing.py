@@ -28,7 +28,7 @@ from mount.run.restart.surviving import retire_state
 from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import OWNERS_FILE
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
-from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles
+from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, folder_for
 
 LIMIT_S = 120  # for this program; the next job with one of its stores waits for its lock
 _S3_FLAGS = {"endpoint_url": "--s3-endpoint", "region": "--s3-region", "profile": "--s3-profile"}
@@ -61,7 +61,7 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
             left = LeftoverFiles(aside.arena, index, store_of(aside, index)).keep_only_unsaved(
                 policy
             )
-            folder = f"unsaved-{first_owner(index)[:8]}"
+            folder = folder_for(first_owner(index))
         if not left:
             discard_arena(aside)
             return ""
