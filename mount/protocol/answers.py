@@ -279,11 +279,23 @@ class DrainAnswer(RemainingFiles):
     """The end of a drain. Unlike *skipped_count*, *skipped_files* counts no directories.
 
     *undeleted*: lines about the deleted files that the store keeps, if no node stays.
+    *rescued_files*: how many files a node without etcd has copied into the folder with the URL *rescued_to*.
     """
 
     skipped_files: int = 0
     skipped_bytes: int = 0
     undeleted: list[str] = []
+    rescued_files: int = 0
+    rescued_to: str = ""
+
+    def rescue_lines(self) -> list[str]:
+        """Returns the warning about the rescued files, if there are any."""
+        line = (
+            f"etcd does not answer, so files were copied to {self.rescued_to} and not to their own paths: "
+            f"{self.rescued_files}; if the cluster does not return, stop its other nodes too, and then move "
+            "the whole saves back"
+        )
+        return [line] if self.rescued_files else []
 
 
 class PersistAnswer(Answer):
