@@ -45,6 +45,7 @@ from replicator.writeback.others.arrivals import Arrivals
 from replicator.writeback.others.bucket_watch import BucketWatch
 from replicator.writeback.others.covered_watch import CoveredWatch
 from replicator.writeback.others.store_watch import StoreWatch
+from replicator.writeback.rescue import Rescue
 
 if TYPE_CHECKING:
     from mount.node.cluster.joining import ClusterAccess
@@ -65,6 +66,7 @@ class Node:
     - `store_watch`: None like `uploads`. `store_looks`: also None for a directory that the mount does not cover.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`, `historian`: None if the mount keeps no checkpoints. In a cluster, they run only on the elected node.
+    - `rescue`: None without a cluster and a store, and in a job, which recovers its own etcd.
     - `locks`: None without a cluster, where the kernel executes flock(2). The session runs them.
     - `metrics_url`: set by the server of the metrics as soon as it listens.
     """
@@ -110,6 +112,20 @@ class Node:
         if self.uploads is not None:
             self.uploads.arrivals = self.arrivals
         self.store_watch, self.store_looks = self._build_watch()
+        self.rescue = self._build_rescue()
+
+    def _build_rescue(self) -> Rescue | None:
+        cluster, uploads, resources = self.cluster, self.uploads, self.core.resources
+        if cluster is None or uploads is None or resources.is_job:
+            return None
+        return Rescue(
+            uploads.transfer,
+            uploads.metered_store,
+            resources.policy,
+            cluster.access.identity,
+            cluster.replicas.locations.is_replica,
+            cluster.names.background.start_soon,
+        )
 
     def _build_watch(
         self,
@@ -221,6 +237,8 @@ class Node:
         self.core.own_files.recover(is_new_mount=fresh, is_running=exits.is_running)
         if self.locks is not None:
             self.locks.recover(fresh_mount=fresh)
+        if self.rescue is not None:
+            self.rescue.record(is_cut_off=False)
         if fresh and self.cluster is not None:
             self.cluster.names.metadata.recover()
         elif fresh and self.uploads is not None:
