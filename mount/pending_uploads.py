@@ -5,6 +5,7 @@ Invariants:
 - Writes that were not recorded, because the mount was killed, count as pending too.
 """
 
+import contextlib
 import math
 import os
 import stat
@@ -35,6 +36,7 @@ from replicator.writeback.others.object_check import (
     is_updated_by_its_owner,
 )
 from replicator.writeback.planning.scheduler import Schedule
+from replicator.writeback.rescue import recorded_versions
 
 _SQL_IN_MEMORY = f"""
 SELECT ino,size,mtime_ns,version FROM inode
@@ -106,15 +108,12 @@ def _without_other_copy(
 ) -> Iterator[tuple[int, int, int]]:
     """Yields (inode, size, mtime in ns) of the files in memory whose current version is nowhere else."""
     for ino, size, mtime_ns, version in index.db.execute(_SQL_IN_MEMORY).fetchall():
-        is_current = False
-        if is_elsewhere(ino, version):
-            try:
-                status = os.stat(run.arena / "data" / str(ino))
-                is_current = (status.st_size, status.st_mtime_ns) == (size, mtime_ns)
-            except FileNotFoundError:
-                is_current = True
-        if not is_current:
-            yield ino, size, mtime_ns
+        state = size, mtime_ns
+        with contextlib.suppress(FileNotFoundError):
+            status = os.stat(run.arena / "data" / str(ino))
+            state = status.st_size, status.st_mtime_ns  # a file without a close has grown since
+        if state != (size, mtime_ns) or not is_elsewhere(ino, version):
+            yield ino, *state
 
 
 def _differences(
@@ -158,10 +157,11 @@ def _unreplicated(
         for name, record in state.members().items()
         if not record.leaving and name != identity.node
     }
-    safe = replicated_versions(index, identity.number, others)
+    if (safe := recorded_versions(index)) is None:  # otherwise no node is known to have stayed
+        safe = set(replicated_versions(index, identity.number, others).items())
 
     def is_elsewhere(ino: int, version: int) -> bool:
-        return safe.get(ino) == version or objects.is_durable(ino, version)
+        return (ino, version) in safe or objects.is_durable(ino, version)
 
     reason = "no other node has this version"
     return {

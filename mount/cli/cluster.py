@@ -191,6 +191,7 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
         )
     with ProgressBar("draining", quiet=as_json) as bar:
         answer = ask_worker(run, DrainRequest(timeout_s), bar.on_notice)
+    say_warnings(answer.rescue_lines())
     left = answer.unsaved_count
     if not (left or stay):
         lifecycle.umount(
@@ -205,7 +206,7 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
         return EXIT_NOT_DURABLE
     if not as_json:
         prefix = f"{run.mountpoint()}: " if stay else f"unmounted {mountpoint}: "
-        say(f"{prefix}all files are on other nodes")
+        say(f"{prefix}all files are {'in the store' if answer.rescued_to else 'on other nodes'}")
     return 0
 
 

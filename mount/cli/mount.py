@@ -489,6 +489,7 @@ def umount(
                 say(f"{run.mountpoint()}: {text}", err=True)
             request = DrainRequest(0.0 if no_drain else drain_s, confirm=discard)
             drained = drain_with_progress(run, request, quiet=quiet)
+            say_warnings([] if drained is None else drained.rescue_lines())
             if discard and drained is not None:
                 _refuse_loss(run.mountpoint(), drained, discard_skipped=discard_skipped)
     agent = agent_report(run)

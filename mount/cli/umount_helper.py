@@ -11,7 +11,7 @@ from fs.errors import CkptfsError
 from mount.cli.mount import drain_with_progress
 from mount.cli.unsaved import unsaved_line
 from mount.config import active
-from mount.console.output import count_text, say_error, say_some
+from mount.console.output import count_text, say_error, say_some, say_warnings
 from mount.protocol.requests import DrainRequest
 from mount.system import run_dir
 
@@ -32,6 +32,7 @@ def main() -> None:
         return  # a dead mount has nothing to wait for
     if settings.durable or settings.cluster:
         answer = drain_with_progress(run, DrainRequest(), quiet=False)
+        say_warnings([] if answer is None else answer.rescue_lines())
         if answer is not None and answer.unsaved_count:
             changes = count_text(answer.unsaved_count, "change")
             say_error(f"{run.mountpoint()}: {changes} only in RAM; mount it again before a reboot:")

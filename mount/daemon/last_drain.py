@@ -83,11 +83,10 @@ class LastDrain:
             limit = "as long as it advances" if timeout_s is None else f"at most {timeout_s:.0f} s"
             log.info("draining for %s%s", limit, "" if is_last else ", before the unmount")
         self._has_drained = True
-        if is_unmounted:
-            await self._closes_done.wait()
+        closes_done = self._closes_done if is_unmounted else None
         is_job = self._node.core.resources.is_job  # its launcher reports to the job's output
         async with contextlib.nullcontext() if is_job else self._unstored.following():
-            answer = await drain_before_exit(self._node, timeout_s)
+            answer = await drain_before_exit(self._node, timeout_s, closes_done)
         if is_last:
             await self._report(answer)
         return answer.unsaved_count
@@ -96,6 +95,8 @@ class LastDrain:
         if self._node.keeper is not None and uploads_last(self._node):
             for line in await self._node.keeper.undeleted():
                 self._say(logging.WARNING, line, syslog.LOG_WARNING)
+        for line in answer.rescue_lines():
+            self._say(logging.WARNING, line, syslog.LOG_WARNING)
         safe = "durable" if self._node.cluster is None else "on other nodes"
         if not answer.unsaved_count:
             excluded = answer.skipped_count

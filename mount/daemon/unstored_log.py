@@ -17,7 +17,7 @@ import trio
 from fs.checkpoints.kinds import OF_SAVE, kind_of
 from fs.threads import in_slices
 from fs.types import Attr
-from mount.control.handlers.drain import MAX_NAMED, RETRY_S, uploads_last
+from mount.control.handlers.drain import MAX_NAMED, RETRY_S, at_risk, uploads_last
 from mount.node.node import Node
 from replicator.cluster.etcd import EtcdError
 from replicator.writeback.durability import DURABLE, REMOTE, SKIPPED
@@ -81,7 +81,7 @@ class UnstoredLog:
         node, core = self._node, self._node.core
         inos = list(core.open_files.writing_inodes())
         if node.cluster is not None:
-            inos = node.cluster.handover.left() + node.cluster.handover.open_for_writing()
+            inos = at_risk(node, node.cluster)
         files = {}
         async for ino in in_slices(inos):
             if (attr := core.index.attr(ino)) is not None:
@@ -103,6 +103,8 @@ class UnstoredLog:
             return "deleted or renamed meanwhile"
         if not stat.S_ISREG(attr.mode):  # only the uploading node names symlinks
             return "stored after all" if uploads_last(node) else ""
+        if node.rescue is not None and node.rescue.has(attr):
+            return "rescued" if node.rescue.has_copied(attr) else "stored after all"
         if node.copies.state_in_directory(attr) in (DURABLE, REMOTE):
             return "stored after all"
         if node.cluster is not None:

@@ -4,10 +4,12 @@ Invariants:
 - While a drain runs, rules do not delay uploads; they do again when the last drain ends or gives up. Files that a rule
   excludes are not uploaded by a drain.
 - The drain of the last node tells the keeper that all users have finished. That of a supervisor which stops does not.
+- Each step of a node's drain may wait for etcd. So its rescue runs beside these steps, and ends them.
 """
 
+import contextlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +17,7 @@ import msgspec
 import trio
 
 from fs.metadata.object_table import StoredObject
+from fs.safety_times import HEALING_S
 from mount.control.handlers.wait import await_news_of_deaths
 from mount.node.commands.job import Job, outcome_of
 from mount.node.node import Node
@@ -29,9 +32,17 @@ from mount.node.reports.unsaved import (
     summarize_unsaved,
 )
 from mount.node.uploads import Uploads
-from mount.protocol.answers import MAX_LISTED, DrainAnswer, Notice, StoreProgress, UnsavedReport
+from mount.protocol.answers import (
+    MAX_LISTED,
+    DrainAnswer,
+    Notice,
+    ReplicaProgress,
+    StoreProgress,
+    UnsavedReport,
+)
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import DrainRequest
+from replicator.cluster.etcd import EtcdError
 
 if TYPE_CHECKING:
     from mount.node.cluster.member import ClusterMember
@@ -39,9 +50,11 @@ if TYPE_CHECKING:
 RETRY_S = 2.0  # during a drain, failed uploads are retried this often
 POLL_S = 0.1
 CLOSE_S = 10.0  # at a mount's end, uploads wait this long for the close of a file
-UNELECTED_S = 30.0  # a cluster that stops waits this long for an elected node
+UNELECTED_S = 30.0  # a stop waits this long for an elected node, or for etcd before its rescue
 LOOK_S = 0.25  # between two questions to the elected node
 MAX_NAMED = 5000  # journald drops the lines of a service beyond 10,000 in 30 s
+
+type Step = Callable[[], Awaitable[None]]
 
 
 async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
@@ -51,7 +64,7 @@ async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
         return await _drain(node, request, job)
     await node.keeping.accept(b"")
     answer = await _drain(node, request, job)
-    if answer.timed_out:
+    if answer.timed_out or answer.rescued_files:
         return answer
     if (accepted := await node.keeping.accept(b"")).series:
         # the keeper has heard of a change or an exit only during the uploads
@@ -61,20 +74,37 @@ async def do_drain(node: Node, request: DrainRequest, job: Job) -> DrainAnswer:
     return answer
 
 
-async def drain_before_exit(node: Node, timeout_s: float | None) -> DrainAnswer:
-    """Drains a mount that is about to end, maybe with its machine. The answer names up to `MAX_NAMED` changes."""
-    await node.vfs.writing.catch_up()
+async def drain_before_exit(
+    node: Node, timeout_s: float | None, closes_done: trio.Event | None = None
+) -> DrainAnswer:
+    """Drains a mount that is about to end, maybe with its machine. The answer names up to `MAX_NAMED` changes.
+
+    *closes_done*: is set when the files of an unmounted filesystem are closed.
+    """
+
+    async def record_closes() -> None:
+        if closes_done is not None:
+            await closes_done.wait()
+        await node.vfs.writing.catch_up()
+
+    if node.cluster is None:
+        await record_closes()
     answer = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_give_up_on_open_files, node, nursery.cancel_scope)
-        answer = await _drain(node, DrainRequest(timeout_s=timeout_s), Job(), is_exit=True)
+        answer = await _drain(node, DrainRequest(timeout_s=timeout_s), Job(), record_closes)
         nursery.cancel_scope.cancel()
     if answer is None:
-        answer = await _drain(node, DrainRequest(timeout_s=0.0), Job(), is_exit=True)
+        answer = await _drain(node, DrainRequest(timeout_s=0.0), Job(), record_closes)
     if answer.unsaved_count > MAX_LISTED:
         named = {each.key: each for each in [*await _unsaved_changes(node), *answer.unsaved]}
         answer.unsaved = list(named.values())
     return answer
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110
+        await trio.sleep(POLL_S)
 
 
 async def _give_up_on_open_files(node: Node, drain: trio.CancelScope) -> None:
@@ -125,7 +155,10 @@ async def _until_published(node: Node, cluster: ClusterMember) -> None:
 
 def uploads_last(node: Node) -> bool:
     """Returns whether this node's uploads are the last, so that all changes which the store lacks may be lost."""
-    is_alone = node.cluster is None or not node.cluster.handover.has_staying_nodes()
+    cluster = node.cluster
+    is_alone = cluster is None or not (
+        cluster.handover.has_staying_nodes() or cluster.names.membership.outage_s
+    )
     return is_alone and node.uploads is not None and node.coordinator.is_publisher
 
 
@@ -134,14 +167,31 @@ async def _unsaved_changes(node: Node) -> list[UnsavedReport]:
     if uploads_last(node):
         page = await node.require_uploads().durability.unsaved_page("", 0, MAX_NAMED)
         reports += [report_change(node, change) for _, change in page]
-    inos = [] if node.cluster is None else node.cluster.handover.left()[:MAX_NAMED]
+    inos = [] if node.cluster is None else at_risk(node, node.cluster)[:MAX_NAMED]
     return reports + [report for ino in inos for report in first_reports(node, [ino])]
 
 
+def at_risk(node: Node, cluster: ClusterMember) -> list[int]:
+    """Returns the files (node ids) that the end of this node may lose. Asks no other machine."""
+    handover, rescue, membership = cluster.handover, node.rescue, cluster.names.membership
+    if rescue is None or not membership.outage_s:
+        return list(dict.fromkeys([*handover.left(), *handover.open_for_writing()]))
+    # without etcd, no node is known to stay
+    inos = _not_uploaded(cluster) + [one.node for one in rescue.left() if not one.is_retired]
+    attrs = filter(None, map(node.core.index.attr, dict.fromkeys(inos)))
+    return [attr.ino for attr in attrs if not rescue.has(attr)]
+
+
+def _not_uploaded(cluster: ClusterMember) -> list[int]:
+    members = set(cluster.names.membership.members)
+    return cluster.handover.stored_only_on(members) + cluster.handover.open_for_writing()
+
+
 async def _drain(
-    node: Node, request: DrainRequest, job: Job, *, is_exit: bool = False
+    node: Node, request: DrainRequest, job: Job, before_exit: Step | None = None
 ) -> DrainAnswer:
-    drain_for = partial(_drain_for, node, request, job, is_exit=is_exit)
+    """*before_exit*: the first step of a node that is about to end; None for a command."""
+    drain_for = partial(_drain_for, node, request, job, before_exit)
     limit_s = node.core.settings.umount_drain_s
     if request.timeout_s is not None:
         return await drain_for(max(0.0, request.timeout_s))
@@ -152,9 +202,11 @@ async def _drain(
 
     async def follow_progress() -> None:
         nonlocal end_s
-        least = math.inf
+        least, rescued_parts = math.inf, 0
         while True:
             await trio.sleep(RETRY_S)
+            if node.rescue is not None and node.rescue.sent_parts > rescued_parts:
+                rescued_parts, end_s = node.rescue.sent_parts, trio.current_time() + limit_s
             # only a new low counts: under a full quota, each attempt sends the same bytes again
             if (left := await _work_left(node)) < least:
                 least, end_s = left, trio.current_time() + limit_s
@@ -189,12 +241,14 @@ async def _work_left(node: Node) -> float:
 
 
 async def _drain_for(
-    node: Node, request: DrainRequest, job: Job, timeout_s: float, *, is_exit: bool
+    node: Node, request: DrainRequest, job: Job, before_exit: Step | None, timeout_s: float
 ) -> DrainAnswer:
-    if node.cluster is not None:
-        if request.confirm and node.uploads is not None:
-            await _confirm_last_copies(node, node.cluster)
-        return await _to_other_nodes(node, node.cluster, timeout_s, job, is_exit=is_exit)
+    if (cluster := node.cluster) is not None:
+        job.report(partial(_progress, node, cluster, {}))
+        # `ckptfs run` waits for the job's etcd, and recovers its quorum
+        drain = _to_other_nodes if node.core.resources.is_job else _hand_over_or_rescue
+        return await drain(node, cluster, request, before_exit, timeout_s)
+    is_exit = before_exit is not None
     if node.uploads is not None:
         return await _to_store(node, timeout_s, job, confirm=request.confirm, is_exit=is_exit)
     return DrainAnswer()
@@ -249,21 +303,104 @@ async def upload_until(uploads: Uploads, deadline_s: float) -> bool:
     return publisher.is_idle()
 
 
-async def _to_other_nodes(
-    node: Node, cluster: ClusterMember, timeout_s: float, job: Job, *, is_exit: bool
+def _progress(node: Node, cluster: ClusterMember, sent_before: dict[int, int]) -> Notice:
+    leader, membership = cluster.names.leader, cluster.names.membership
+    if (rescue := node.rescue) is not None and membership.outage_s:
+        plan = f"etcd does not answer; unless it returns, the files are copied to {rescue.url}"
+        sizes = [one.size for one in rescue.left()]
+        return ReplicaProgress([*filter(None, (plan, rescue.problem))], len(sizes), sum(sizes))
+    if leader is not None and leader.is_here and leader.is_draining:
+        return store_progress(node)  # no node stays, so the files go to the object store
+    leaving = {name for name, record in membership.members.items() if record.leaving}
+    return replica_progress(node, cluster.handover.stored_only_on(leaving), sent_before)
+
+
+async def _hand_over_or_rescue(
+    node: Node,
+    cluster: ClusterMember,
+    request: DrainRequest,
+    before_exit: Step | None,
+    timeout_s: float,
 ) -> DrainAnswer:
-    sent_before: dict[int, int] = {}
+    """Hands the files over to the cluster. If etcd stays silent, copies them into a folder of the store instead."""
+    membership, rescue = cluster.names.membership, node.rescue
+    deadline_s = trio.current_time() + timeout_s
+    # The rescue gets half of a user's limit. The supervisor's other drains are followed by one without a limit.
+    is_last_chance = before_exit is None or "stop_grace_s" in node.core.resources.given
+    limit_s = node.core.settings.umount_drain_s
+    if request.timeout_s is not None and is_last_chance:
+        limit_s = request.timeout_s
+    silence_s = min(UNELECTED_S, limit_s / 2)
+    outcome: DrainAnswer | CommandError | None = None
 
-    def progress() -> Notice:
-        leader, members = cluster.names.leader, cluster.names.membership.members
-        if leader is not None and leader.is_here and leader.is_draining:
-            return store_progress(node)  # no node stays, so the files go to the object store
-        leaving = {name for name, record in members.items() if record.leaving}
-        return replica_progress(node, cluster.handover.stored_only_on(leaving), sent_before)
+    async def is_handed_over() -> bool:
+        """Returns whether the result of a handover counts. Without etcd, it relies on nodes that may be dead."""
+        is_risky = _not_uploaded(cluster)
+        if rescue is None or not (membership.outage_s > silence_s or is_risky or request.confirm):
+            return True
+        with trio.move_on_at(deadline_s), contextlib.suppress(EtcdError):
+            await membership.refresh()
+            return True
+        return trio.current_time() >= deadline_s and not membership.outage_s
 
+    async def hand_over() -> None:
+        nonlocal outcome
+        while True:
+            left_s = max(0.0, deadline_s - trio.current_time())
+            result = await outcome_of(_to_other_nodes(node, cluster, request, before_exit, left_s))
+            if await is_handed_over():
+                outcome = result
+                nursery.cancel_scope.cancel()
+            await trio.sleep(RETRY_S)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(hand_over)
+        while True:
+            with trio.move_on_at(deadline_s):
+                await _until(lambda: membership.outage_s > silence_s)
+                if rescue is not None:
+                    await rescue.finish(confirm=request.confirm)
+                # If etcd returns before the RAM is erased, a job finds the files under their own paths.
+                if before_exit is not None and rescue is None:
+                    await _until(lambda: not membership.outage_s)
+                elif before_exit is not None and rescue is not None and rescue.copied_files:
+                    await _until(lambda: not 0 < membership.outage_s < HEALING_S)
+            if membership.outage_s:
+                break
+            await trio.sleep(POLL_S)
+        nursery.cancel_scope.cancel()
+    if rescue is not None:
+        rescue.record(is_cut_off=outcome is None)
+    if isinstance(outcome, CommandError):
+        raise outcome
+    return outcome or _answer_without_etcd(node, cluster, trio.current_time() >= deadline_s)
+
+
+def _answer_without_etcd(node: Node, cluster: ClusterMember, is_late: bool) -> DrainAnswer:
+    left = at_risk(node, cluster)
+    answer = DrainAnswer(first_reports(node, left), len(left), timed_out=is_late)
+    if (rescue := node.rescue) is not None:
+        answer.rescued_files, answer.rescued_to = rescue.copied_files, rescue.url
+        for report in answer.unsaved:
+            report.reason += "; etcd does not answer" + (rescue.problem and f"; {rescue.problem}")
+    return answer
+
+
+async def _to_other_nodes(
+    node: Node,
+    cluster: ClusterMember,
+    request: DrainRequest,
+    before_exit: Step | None,
+    timeout_s: float,
+) -> DrainAnswer:
+    deadline_s = trio.current_time() + timeout_s
+    if before_exit is not None:
+        await before_exit()
+    if request.confirm and node.uploads is not None:
+        await _confirm_last_copies(node, cluster)
     await node.vfs.unclosed.flush_logs()
-    job.report(progress)
-    if not is_exit:
+    timeout_s = max(0.0, deadline_s - trio.current_time())
+    if before_exit is None:
         left = await cluster.handover.drain(timeout_s)
         return DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left))
     until_published = partial(_until_published, node, cluster)

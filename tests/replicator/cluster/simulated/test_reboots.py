@@ -13,7 +13,7 @@ from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import LEASE_S, run
-from tests.support.virtual.network import ETCD, PEERS
+from tests.support.virtual.network import ETCD, PEERS, STORE
 from tests.support.virtual.processes import block_on
 from tests.support.virtual.writer import Process
 
@@ -157,9 +157,10 @@ def test_stop_without_etcd_ends_and_names_the_loss(is_pending):
         a, _, _ = await three_nodes(cluster)
         await a.write("stored", b"weights")
         await a.ask("wait")
-        a.cut(ETCD)
         if is_pending:
+            a.cut(PEERS, STORE)
             await a.write("new", b"weights")
+        a.cut(ETCD)
         began_s = trio.current_time()
         assert await shut_down(a) == ["new"] * is_pending
         assert trio.current_time() - began_s < (LIMIT_S + 60 if is_pending else 60)
