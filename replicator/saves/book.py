@@ -13,7 +13,7 @@ import itertools
 import math
 import posixpath
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -39,6 +39,7 @@ from fs.checkpoints.records import (
     WholeSave,
     replace,
 )
+from fs.checkpoints.save import Save
 from fs.checkpoints.saves import SaveHistory
 from fs.checkpoints.succession import Succession
 from fs.metadata import sidecars
@@ -49,7 +50,7 @@ from fs.storage.manifests import Manifest
 from fs.threads import Signal
 from fs.types import InodeNumber
 from fs.writers.known import KnownWriters
-from fs.writers.writes import GroupOf
+from fs.writers.writes import GroupOf, Writer
 
 MAX_ORDERED, MAX_REPORTS, MAX_REVERSALS = 100_000, 20, 4
 CompanionFiles = dict[int, tuple[SavedFile, ...]]  # by the `saved_ns` of their checkpoint
@@ -94,6 +95,21 @@ class DamagedSave(msgspec.Struct, frozen=True):
         )
 
 
+class SilentRank(NamedTuple):
+    """A *process* that owes a file like *key* to the saves of *savers* (replicator.saves.evidence.silent_ranks).
+
+    *whole*: the last save that has its file. *since_ns*: a time between that and the others.
+    *was_away*: its node has lost its lease since; otherwise it may yet.
+    """
+
+    process: Writer
+    key: str
+    whole: Save
+    since_ns: int
+    savers: list[Writer]
+    was_away: bool
+
+
 @dataclass(eq=False)
 class KeptSeries:
     """The state of one series. Its fields and its events are in the order of its life."""
@@ -120,6 +136,7 @@ class KeptSeries:
     finished_ns: int = 0  # the end of a save that the record of writers shows to be complete
     late_part: KeptSeries | None = None  # its newest save waits for it (evidence.late_parts)
     early_parts: set[KeptSeries] = field(default_factory=set)  # they wait for its save
+    silent_rank: SilentRank | None = None  # its newest saves lack that one
     kept: set[VersionId] = field(default_factory=set)
 
     # 3. The store has its objects and its manifest.
@@ -224,6 +241,14 @@ class KeptSeries:
         self.late_part = late
         if late is not None:
             late.early_parts.add(self)
+
+    def note_silent_ranks(self, found: Mapping[Save, SilentRank]) -> None:
+        """A review has judged its saves, and has *found* those that lack a silent rank."""
+        saves = reversed(self.history.since_complete())
+        last = next((one for one in saves if one in found or _is_closed(one)), None)
+        before, self.silent_rank = self.silent_rank, found.get(last) if last else None
+        if self.silent_rank and not before:
+            self.wake(has_changed=True)  # the listing has had only its newest saves
 
     def wake_early_parts(self) -> None:
         """It has changed, and has a complete save, for which other parts may wait."""
@@ -414,6 +439,10 @@ class KeptSeries:
         )
         is_outdated = self.needs_listing or self.lock.locked()
         return is_outdated or any(below.startswith(each.key.rstrip("/") + "/") for each in entries)
+
+
+def _is_closed(save: Save) -> bool:
+    return bool(save.data()) and not save.listing.writing
 
 
 class SeriesBook:

@@ -338,6 +338,8 @@ class Keeper:
                 # After a loss, the first save of a job that has resumed looks like an interrupted one.
                 return False
             arenas = self._absences.note(series, deaths, writers)
+            if series.silent_rank is not None:  # its node may return with the missing shards
+                arenas += (series.silent_rank.process.id[0],)
             await self._recoverer.begin(series, replace(plan, arenas=arenas), cause)
             if not writers:
                 break

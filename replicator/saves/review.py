@@ -22,7 +22,7 @@ from fs.checkpoints.records import (
     replace,
     series_id,
 )
-from fs.checkpoints.save import Save, SaveListing
+from fs.checkpoints.save import Save, SaveListing, SaveVerdict, Wholeness
 from fs.checkpoints.saves import PATIENCE_NS, Circumstances
 from fs.checkpoints.tiers import choose_target
 from fs.threads import run_in_thread
@@ -42,6 +42,7 @@ from replicator.saves.evidence.listing import SeriesReader
 from replicator.saves.evidence.partial_copies import mixed_saves
 from replicator.saves.evidence.parts import learn_parts, older_part
 from replicator.saves.evidence.removals import pruned_saves, released_locks, was_removed
+from replicator.saves.evidence.silent_ranks import SilentRanks
 from replicator.saves.evidence.undoing import LastSaves
 from replicator.saves.evidence.unfilled import UnfilledFiles
 from replicator.saves.letting_go import let_go
@@ -73,8 +74,11 @@ class Reviewer:
         self._store = store
         self._reader = SeriesReader(book, names, site, store)
         self._companions = Companions(book, names)
-        self.last_saves = LastSaves(book, names, site, store, self._reader, self.is_lost)
+        self.last_saves = LastSaves(
+            book, names, site, store, self._reader, self.is_lost, self.deaths.is_running
+        )
         self._declared = DeclaredSaves(book, names, site, self.deaths, self.last_saves)
+        self._silent_ranks = SilentRanks(book, names, site)
         self.proofs = Proofs(book, names, store, self.deaths)
         self.unfilled = UnfilledFiles(self.deaths, self._reader)
         self.abandon_reads = self._reader.abandon_reads
@@ -123,7 +127,10 @@ class Reviewer:
         finished = self._arrived_save(series) or _with_fewer_ranks(series)
         if finished is None and not is_recovery:
             finished = await self._repeated_save(series)
-        declared = await self._declared.verdicts(series, is_listed_anew=is_outdated)
+        lacking = await self._silent_ranks.find(series)
+        declared = await self._declared.verdicts(series, lacking, is_listed_anew=is_outdated)
+        for save, rank in lacking.items():
+            declared[save] = SaveVerdict(Wholeness.RUNNING, key=rank.key, is_of_rank=True)
         facts = Circumstances(
             now_ns,
             series.verdicts,
@@ -139,6 +146,7 @@ class Reviewer:
             await run_in_thread(history.judge, facts)
         else:
             history.judge(facts)
+        series.note_silent_ranks(lacking)
         self.proofs.review(series)
 
     def _forget_learned(self, series: KeptSeries, listings: dict[str, SaveListing]) -> None:

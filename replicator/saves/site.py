@@ -115,6 +115,9 @@ class Site(Protocol):
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         """Returns those arenas that do not answer, and whose loss is still to be handled."""
 
+    def away_ns(self, arena: int) -> int:
+        """Returns when an arena was last without a lease; 0 if this keeper has not seen that."""
+
     async def catch_up_writers(self) -> None:
         """Returns when the record of writers has all changes that the names show now."""
 

@@ -95,6 +95,7 @@ class ClusterSite:
         self._live: dict[int, str] = {}
         self._staying: set[int] = set()
         self._lost_ns: dict[int, int] = {}  # by arena
+        self._joined_ns: dict[int, int] = {}  # by live arena; 0: before this keeper
         self._replica_set = ReplicaSet({})
 
     # records
@@ -107,6 +108,7 @@ class ClusterSite:
     async def load(self) -> dict[str, bytes]:
         self._lease = self._membership.lease
         await self._membership.read()
+        self._joined_ns = dict.fromkeys(self._membership.arenas, 0)
         self._place_on_members()
         records, self.losses.known = await self._records.load(), {}
         with contextlib.suppress(KeyError, UnreadableRecord):  # the live members are added again
@@ -142,7 +144,8 @@ class ClusterSite:
 
     def _place_on_members(self) -> None:
         members = self._membership.members
-        self._live = self._membership.arenas
+        self._live, now_ns = self._membership.arenas, self._metadata.now_ns()
+        self._joined_ns = {arena: self._joined_ns.get(arena, now_ns) for arena in self._live}
         if self._relevant != (relevant := relevant_fields(members)):
             self._relevant, self._replica_set = relevant, ReplicaSet(members)
             self._staying = {each.arena for each in members.values() if not each.leaving}
@@ -214,7 +217,9 @@ class ClusterSite:
         with contextlib.suppress(EtcdError):  # a hint is no reason to repeat the recovery
             await Vacancies(self._etcd).announce(names, list(self._book.series.values()))
             await note_departures(self._etcd, departed, self._metadata.now_ns())
-            await self._journals.remove_old(self.losses.known, self._metadata.now_ns())
+            ranks = filter(None, (series.silent_rank for series in self._book.series.values()))
+            needed = self.losses.known.keys() | {rank.process.id[0] for rank in ranks}
+            await self._journals.remove_old(needed, self._metadata.now_ns())
 
     def _departure(self, loss: Ending) -> DeadNode:
         has_left = any(ending.inos is None for ending in self._endings.get(loss.arena, ()))
@@ -248,6 +253,9 @@ class ClusterSite:
         if arena not in self.losses.known and arena not in self._live:
             return [Ending(arena, NO_TIME, has_died=False)]
         return self._endings.get(arena, [])
+
+    def away_ns(self, arena: int) -> int:
+        return self._joined_ns.get(arena, self._metadata.now_ns())
 
     def writer_of(self, file: SavedFile) -> int:
         return arena_of(file.version)

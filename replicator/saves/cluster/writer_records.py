@@ -44,11 +44,11 @@ class WriterRecords:
         while before <= self._revision < revision:  # it falls if etcd was restored
             await self._followed.next.wait()
 
-    async def remove_old(self, members: Container[int], now_ns: int) -> None:
-        """Deletes the rows of arenas that have long been gone. Raises EtcdError."""
+    async def remove_old(self, needed: Container[int], now_ns: int) -> None:
+        """Deletes the rows of arenas that have long been gone, unless they are *needed*. Raises EtcdError."""
         for arena in self._writers.arenas():
             writers = self._writers.of_arena
-            if arena not in members and all(
+            if arena not in needed and all(
                 now_ns - one.active_ns > KEPT_NS for one in writers(arena)
             ):
                 await self._etcd.txn(Txn().delete(*below(rows_head(arena))))

@@ -3,6 +3,8 @@
 Invariant: the record of writers decides. The names answer only where it is silent, as on a new mount.
 """
 
+from collections.abc import Container
+
 from fs.checkpoints.completeness import is_final_marker
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import SavedFile
@@ -29,12 +31,12 @@ class DeclaredSaves:
         self._commits = CommitFiles(book, names)
 
     async def verdicts(
-        self, series: KeptSeries, *, is_listed_anew: bool
+        self, series: KeptSeries, judged: Container[Save], *, is_listed_anew: bool
     ) -> dict[Save, SaveVerdict]:
-        """Returns the new verdicts on the saves that have names."""
+        """Returns the new verdicts on the saves that have names, except those that are *judged* already."""
         verdicts, is_current = {}, not is_listed_anew
         for save in list(series.history.current.values()):
-            if save.is_complete and (save.is_committed or not is_listed_anew):
+            if save in judged or (save.is_complete and (save.is_committed or not is_listed_anew)):
                 continue
             weights = [file for file in save.data() if not is_best(file.key)]
             commit = self._book.grouping.policy.commit_for(file.key for file in weights)

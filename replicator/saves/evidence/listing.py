@@ -49,7 +49,7 @@ class SeriesReader:
             scope.cancel()
 
     async def listings(self, series: KeptSeries, *, is_recovery: bool) -> dict[str, SaveListing]:
-        """Returns the newest checkpoints by label. A recovery also reads all that are newer than a safe one."""
+        """Returns the newest checkpoints by label. For a recovery or a silent rank, also all after a safe one."""
         listings: defaultdict[str, SaveListing] = defaultdict(SaveListing)
         groups: dict[str, Group] = {}
         await self._read_trackers(series)  # first, so that no file that they name is missed
@@ -63,7 +63,7 @@ class SeriesReader:
                     groups[place.label] = place.group
                     listings[place.label].numbers = place.group.numbers
         existing = dict(listings)
-        wanted = _newest(series, listings, is_recovery=is_recovery)
+        wanted = _newest(series, listings, is_recovery=is_recovery or bool(series.silent_rank))
         for label in listings.keys() - wanted:
             del listings[label]
         above = self._directories_above(series)

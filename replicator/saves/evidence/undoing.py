@@ -13,15 +13,21 @@ from fs.checkpoints.vocabulary import is_tracker
 from fs.metadata.paths import directory_of
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.writers.bursts import Burst, saves_of
-from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
+from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.commit_files import CommitFiles
 from replicator.saves.evidence.companions import unproven_files
 from replicator.saves.evidence.listing import READS_AT_ONCE, SeriesReader
 from replicator.saves.evidence.outputs import is_output
-from replicator.saves.recovery_rules.comparison import DUE_NS, ComparedSave, Facts, Precedent
+from replicator.saves.recovery_rules.comparison import (
+    DUE_NS,
+    ComparedSave,
+    Facts,
+    LateRank,
+    Precedent,
+)
 from replicator.saves.recovery_rules.jobs import WritingJob
-from replicator.saves.recovery_rules.last_save import Decision, decide, running_saves
+from replicator.saves.recovery_rules.last_save import Decision, decide, running_saves, without_rank
 from replicator.saves.recovery_rules.mixtures import with_partners
 from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
 from replicator.saves.recovery_rules.verdicts import judge_save
@@ -41,6 +47,7 @@ class LastSaves:
         store: StoreSide | None,
         reader: SeriesReader,
         is_lost: Callable[[SavedFile], bool],
+        is_running: Callable[[Writer], bool],
     ) -> None:
         self._book = book
         self._names = names
@@ -48,15 +55,34 @@ class LastSaves:
         self._store = store
         self._reader = reader
         self._is_lost = is_lost
+        self._is_running = is_running
         self._commits = CommitFiles(book, names)
 
     async def decide(self, series: KeptSeries, job: WritingJob) -> Decision:
         """Decides about the last save of a job. Needs the lock of a series that it has written."""
         job, facts = await self.gather(series, job)
+        if decision := await self._without_silent_rank(series, job, facts):
+            return decision
         decision = await self.decide_by(job, await self._with_contents(series, job, facts))
         if not (decision.writes and job.neighbours):
             return decision
         return await run_in_thread(with_partners, decision, facts.group_of, self._names.now_ns())
+
+    async def _without_silent_rank(
+        self, series: KeptSeries, job: WritingJob, facts: Facts
+    ) -> Decision | None:
+        """Decides about a job that has saved without a silent rank. Nothing moves while it may still save."""
+        silent = series.silent_rank
+        if silent is None or {one.id for one in silent.savers}.isdisjoint(
+            one.id for one in job.writers
+        ):
+            return None
+        ended = {one.id for one in job.writers if one.ended_ns}
+        ranks = (*silent.savers, *(() if silent.was_away else [silent.process]))
+        awaited = [one for one in ranks if one.id not in ended and self._is_running(one)]
+        rank = LateRank(silent.process, silent.key)
+        job = job._replace(awaited=awaited)
+        return await run_in_thread(without_rank, job, facts, silent.since_ns, rank)
 
     async def decide_by(self, job: WritingJob, facts: Facts) -> Decision:
         if len(job.saves[-1].files) + len(facts.unrecorded) > THREAD_FILES:

@@ -344,12 +344,15 @@ class Recoverer:
         return new is not None and new.ino != directory.ino and new.uid != directory.uid
 
     def _with_lost_saves(self, series: KeptSeries, plan: Restoration) -> Restoration:
-        """Adds the numbered saves with lost files that lie between the one that returns and the job's record."""
+        """Adds the numbered saves with lost files, or without a silent rank, that lie between the one that returns and the job's record."""
         aside = {entry.key: entry for entry in plan.aside}
         for save in series.history.current.values() if plan.is_of_series else ():
             files = [file for file in save.listing.files.values() if file.key not in aside]
             is_between = save.label != plan.back.label and save.saved_ns > plan.back.saved_ns
-            if is_between and any(file.is_data and self._reviewer.is_lost(file) for file in files):
+            lacks_rank = series.silent_rank is not None and save.verdict.is_of_rank
+            if is_between and (
+                lacks_rank or any(file.is_data and self._reviewer.is_lost(file) for file in files)
+            ):
                 aside |= {entry.key: entry for entry in save.listing.entries}
         return replace(plan, aside=tuple(outermost(aside)))
 

@@ -486,9 +486,9 @@ class ComparedSave:
         return self._needs_more_ranks and (len(self._ranks) > 1 or not self.earlier)
 
     def has_left(self, writer: Writer) -> bool:
-        """Returns whether a process had ended long before this save, so that the job has gone on without it."""
-        # The record has only the earliest time at which a node may have died.
-        ended_ns = self.facts.node_lost_ns if writer.status == NODE_LOST else writer.ended_ns
+        """Returns whether a process was seen to end long before this save, so that the job has gone on without it."""
+        # A process whose node is only silent may still write its file.
+        ended_ns = 0 if writer.status == NODE_LOST else writer.ended_ns
         return writer.id not in self._savers and 0 < ended_ns < self.save.began_ns - self._due_ns
 
     @property

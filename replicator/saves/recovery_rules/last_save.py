@@ -17,7 +17,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.checkpoints.vocabulary import is_result, is_tracker
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
-from replicator.saves.recovery_rules.comparison import DUE_NS, ComparedSave, Facts
+from replicator.saves.recovery_rules.comparison import DUE_NS, ComparedSave, Facts, LateRank
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.verdicts import damage_of, judge_save
 
@@ -64,6 +64,24 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             other = _decide(case)
             decision = other if other.writes else decision
     return decision if decision.writes else _by_torn_new_name(last) or decision
+
+
+def without_rank(job: WritingJob, facts: Facts, since_ns: int, rank: LateRank) -> Decision | None:
+    """Undoes all saves after *since_ns*, which lack a silent rank. None: the job has made none."""
+    saves = [save for save in job.saves if any(one.began_ns > since_ns for one in save.large)]
+    role = role_in_job(rank.key)
+    # Other weights, such as an export, may come first.
+    first = next((one for one in saves if role in one.kind), next(iter(saves), None))
+    if first is None:
+        return None
+    process, case = rank.process, ComparedSave(job, first, facts)
+    reason = f"process {process.pid} ({process.name}) lost its node, and later saves lack its file like {rank.key}"
+    decision = Decision(job, first, Evidence.DECLARED, reason, key=rank.key)
+    if all(one.has_ended_well for one in job.writers if one.id != process.id):
+        # The job has finished, so it may not need that rank.
+        return decision._replace(is_doubt=True)
+    # The record of this job lacks the rank, so only a kept checkpoint can be the save that returns.
+    return decision._replace(job=job._replace(saves=saves), writes=_whole_save(case), is_loss=True)
 
 
 def running_saves(job: WritingJob) -> list[Burst]:

@@ -77,7 +77,7 @@ SHRUNK = {
     "restarted": (1, 2, ""),
     "killed": (1, 0, "2:!kill 9s"),
     "ended": (1, 0, "2:!0"),
-    "lost": (3, 0, "2:!lost 60s"),
+    "killed on a node that is lost later": (3, 0, "2:!kill 3s 5:!lost 60s"),
     "failed after loading": (1, 3, "2:!1 9s"),
 }
 
