@@ -98,13 +98,14 @@ class DamagedSave(msgspec.Struct, frozen=True):
 class SilentRank(NamedTuple):
     """A *process* that owes a file like *key* to the saves of *savers* (replicator.saves.evidence.silent_ranks).
 
-    *whole*: the last save that has its file. *since_ns*: a time between that and the others.
-    *was_away*: its node has lost its lease since; otherwise it may yet.
+    *whole*: the last save that has its file. *beside*: its files in other series, such as critic/.
+    *since_ns*: a time between that save and the others. *was_away*: its node has lost its lease since.
     """
 
     process: Writer
     key: str
     whole: Save
+    beside: list[SavedFile]
     since_ns: int
     savers: list[Writer]
     was_away: bool
@@ -126,6 +127,7 @@ class KeptSeries:
     needs_review: bool = True
     needs_listing: bool = True
     changed_ns: int = 0
+    judged_ns: int = 0  # the verdicts on its saves know of all changes until then
     inos: set[InodeNumber] = field(default_factory=set)  # a change of these may change the series
     succession: Succession = field(default_factory=Succession)
     trackers: dict[str, SavedFile] = field(default_factory=dict)
@@ -242,8 +244,9 @@ class KeptSeries:
         if late is not None:
             late.early_parts.add(self)
 
-    def note_silent_ranks(self, found: Mapping[Save, SilentRank]) -> None:
+    def note_judged(self, found: Mapping[Save, SilentRank], began_ns: int) -> None:
         """A review has judged its saves, and has *found* those that lack a silent rank."""
+        self.judged_ns = began_ns
         saves = reversed(self.history.since_complete())
         last = next((one for one in saves if one in found or _is_closed(one)), None)
         before, self.silent_rank = self.silent_rank, found.get(last) if last else None

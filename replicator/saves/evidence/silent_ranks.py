@@ -10,7 +10,7 @@ Invariants:
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.learning import is_named_like_state, without_part
@@ -20,7 +20,7 @@ from fs.checkpoints.save import Save
 from fs.checkpoints.vocabulary import is_result
 from fs.policy.rules import is_commit
 from fs.threads import in_slices
-from fs.writers.writes import NODE_LOST, Writer, role_in_job
+from fs.writers.writes import NODE_LOST, Writer, WriterId, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook, SilentRank
 from replicator.saves.recovery_rules.comparison import NOTICED_NS
 from replicator.saves.recovery_rules.mixtures import LAG_SHARE
@@ -62,10 +62,11 @@ class SilentRanks:
         margin_ns = LAG_SHARE * (saves[0].saved_ns - whole.saved_ns)
         beside = _saved_with(whole, parts, margin_ns)
         usual = _weights([whole, *beside.values()])
-        ranks: dict[object, Writer] = {}
+        others = [file for part in beside.values() for file in part.written.values()]
+        ranks: dict[WriterId, Writer] = {}
         savers, found = list[Writer](), {}
         async for save in in_slices(saves[::-1]):
-            files = _weights([save, *_saved_with(save, beside, margin_ns).values()])
+            files = _weights([save, *_other_parts(save, beside)])
             present, indexed = _shape(files), _indexed_roles(series, save)
             short = set(missing_roles(present, [_shape(usual)])) - indexed
             shards = self._shards(series, whole, beside, short, present)
@@ -94,7 +95,7 @@ class SilentRanks:
                 silent = set()  # it is only late so far (ComparedSave.late_rank)
             if suspects := away + [one for one in owing if one.id[0] in silent]:
                 key, since_ns = shards[-1].key, (whole.saved_ns + saves[0].first_ns) // 2
-                found[save] = SilentRank(suspects[0], key, whole, since_ns, savers, bool(away))
+                found[save] = SilentRank(suspects[0], key, whole, others, since_ns, savers, bool(away))
         return found
 
     def _was_away(self, process: Writer, since_ns: int) -> bool:
@@ -135,6 +136,7 @@ class SilentRanks:
                 if _OF_RANK.search(file.key) or has_end or (part is series and is_inside):
                     # Another process may write replay.pkl only at times.
                     is_state = is_named_like_state(file.key) or _OF_RANK.search(file.key)
+                    is_state = is_state or part is not series
                     shards += [file] if role in present or (is_usual and is_state) else []
         return shards
 
@@ -171,6 +173,14 @@ def _saved_with(
         for other in part.history.saves
         if other.written and abs(other.saved_ns - save.saved_ns) <= margin_ns
     }
+
+
+def _other_parts(save: Save, beside: dict[KeptSeries, Save]) -> Iterator[Save]:
+    """Yields the newest save of each part that has the step of a save, and follows the one in *beside*."""
+    for part, whole in beside.items():
+        later = (one for one in part.history.saves if one.saved_ns > whole.saved_ns)
+        alike = [one for one in later if one.listing.numbers == save.listing.numbers]
+        yield from [one for one in alike if one.written][-1:]
 
 
 def _weights(saves: Iterable[Save]) -> list[SavedFile]:

@@ -331,6 +331,8 @@ class Recoverer:
         kept = []
         for checkpoint in sorted(known, key=lambda one: -one.saved_ns):
             companions = record.companions.get(checkpoint.saved_ns, ())
+            if (rank := series.silent_rank) and checkpoint.saved_ns == rank.whole.saved_ns:
+                companions += tuple(rank.beside)
             if self._can_return(
                 series, checkpoint, removed, replaces_home=replaces_home
             ) and not any(self._is_taken(one) for one in companions if one.key.endswith("/")):

@@ -30,6 +30,7 @@ from fs.policy.series import UploadAction
 from fs.storage.base import SPARE
 from fs.types import Attr
 from replicator.saves.book import KeptSeries
+from replicator.saves.recovery_rules.comparison import NOTICED_NS
 from replicator.saves.site import Site
 from replicator.writeback.context import TransferContext
 from replicator.writeback.cutting.save_signs import (
@@ -217,6 +218,8 @@ class Cuts:
         if not self._must_force(name):
             # The store may have the only whole version of a file that a death has just closed.
             deadline_s = max(deadline_s, signs.torn_s + SHORT_S)
+        if not self.is_urgent(name) and signs.is_unjudged(unit.rhythm.weights_s - MIN_PAUSE_S):
+            deadline_s = max(deadline_s, unit.since_s + NOTICED_NS / 1e9)
         if now_s < deadline_s:
             next_s = now_s + LOOK_S if signs.writing else until_s
             return CutChoice(max(min(next_s, deadline_s) - now_s, MIN_WAIT_S))

@@ -193,6 +193,11 @@ class SaveSigns:
         above = directory_of(last.key)
         return all(home.startswith(above) for home in homes if unit_of(home) == self.unit)
 
+    def is_unjudged(self, changed_s: float) -> bool:
+        """Returns whether the keeper of a cluster lags. It may wait for a silent node, whose rank the save lacks."""
+        busy = (one for one in self.series if one.needs_review or one.lock.locked())
+        return any(one.record.ram.safe and time_of(one.judged_ns) < changed_s for one in busy)
+
     def doubtful_until_s(self, since_s: float, *, is_draining: bool) -> float:
         """Returns until when a save may go on although nothing shows that. *since_s*: the beginning of the wait."""
         rhythm, pending = self._rhythm, self._pending
@@ -202,6 +207,8 @@ class SaveSigns:
         # status.json may change all the time
         changed_s = min(rhythm.changed_s, max(since_s, rhythm.weights_s) + MIN_PAUSE_S)
         times_s = [changed_s + (QUIET_S if is_reviewed else MIN_PAUSE_S)]
+        if self.is_unjudged(changed_s):
+            times_s.append(changed_s + SCRIPT_S)
         for checkpoint in {found.checkpoint for found in pending}:
             if removed_ns := self._differences.removed_at_ns.get(checkpoint):
                 times_s.append(time_of(removed_ns) + REMOVAL_NS / 1e9)
