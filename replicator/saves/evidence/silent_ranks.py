@@ -58,23 +58,28 @@ class SilentRanks:
         self, series: KeptSeries, whole: Save, saves: list[Save]
     ) -> dict[Save, SilentRank]:
         """Examines the *saves* that follow a *whole* one."""
-        authors, parts = self._book.writers.authors, self._parts(series, whole)
-        margin_ns = LAG_SHARE * (saves[0].saved_ns - whole.saved_ns)
-        beside = _saved_with(whole, parts, margin_ns)
-        usual = _weights([whole, *beside.values()])
-        others = [file for part in beside.values() for file in part.written.values()]
-        ranks: dict[WriterId, Writer] = {}
-        savers, found = list[Writer](), {}
+        authors, now_ns = self._book.writers.authors, self._names.now_ns()
+        beside = self._saved_with(series, whole, LAG_SHARE * (saves[0].saved_ns - whole.saved_ns))
+        usual, since_ns = (
+            _shape([whole, *beside.values()]),
+            (whole.saved_ns + saves[0].first_ns) // 2,
+        )
+        others = [file for one in beside.values() for file in one.written.values()]
+        for part, one in beside.items():
+            others += part.record.companions.get(one.saved_ns, ())
+        ranks, savers, found = dict[WriterId, Writer](), list[Writer](), dict[Save, SilentRank]()
         async for save in in_slices(saves[::-1]):
-            files = _weights([save, *_other_parts(save, beside)])
-            present, indexed = _shape(files), _indexed_roles(series, save)
-            short = set(missing_roles(present, [_shape(usual)])) - indexed
-            shards = self._shards(series, whole, beside, short, present)
+            # 1. The save has fewer bytes of some role.
+            parts = [save, *_other_parts(save, beside)]
+            present, files = _shape(parts), _weights(parts)
+            short = set(missing_roles(present, [usual])) - _indexed_roles(series, save)
+            shards = self._shards(series, whole, beside, short, present) if short else []
             if not shards:
                 continue
+
+            # 2. A process of the same job owes them. The record of a running one has only its last saves.
             if not (savers or authors(files)):  # the record arrives apart from the names
                 await self._site.catch_up_writers()
-            # The record of a running process has only its last saves.
             if not (savers := authors(files) or savers):
                 continue
             if has_resumed := all(one.born_ns > whole.saved_ns for one in savers):
@@ -82,32 +87,44 @@ class SilentRanks:
             else:
                 ranks |= {one.id: one for one in (*authors(shards), *savers)}
             owing = [one for one in ranks.values() if _owes(one, save, savers, shards)]
-            if not owing:
-                continue
-            away = [one for one in (*owing, *savers) if self._was_away(one, whole.first_ns)]
-            silent = {one.id[0] for one in owing} - {one.id[0] for one in savers}
-            if save is saves[0] and has_resumed and not away:
-                # This save would count at once, because the job may have fewer ranks now.
-                silent = await self._site.find_silent(silent)
-            elif self._names.now_ns() - saves[0].first_ns > NOTICED_NS:
-                silent = set()  # their nodes have kept their leases, so the ranks are idle
+
+            # 3. Its node has been without a lease. A rank that has returned may also write deleted steps anew.
+            away_ns = {one.id: self._site.away_ns(one.id[0]) for one in (*owing, *savers)}
+            away = [
+                one for one in owing if one.status == NODE_LOST or away_ns[one.id] > whole.first_ns
+            ]
+            away += [one for one in savers if owing and whole.first_ns < away_ns[one.id] < now_ns]
+
+            # 4. Or its node may be about to lose its lease.
+            silent = {one.id[0] for one in owing if not one.ended_ns} - {
+                one.id[0] for one in savers
+            }
+            if away or now_ns - saves[0].first_ns > NOTICED_NS:
+                silent = set()  # without a loss by now, the rank is only idle
+            elif save is saves[0] and has_resumed:
+                silent = await self._site.find_silent(silent)  # a smaller job counts at once
             elif save is saves[0] and not beside:
-                silent = set()  # it is only late so far (ComparedSave.late_rank)
-            if suspects := away + [one for one in owing if one.id[0] in silent]:
-                key, since_ns = shards[-1].key, (whole.saved_ns + saves[0].first_ns) // 2
-                found[save] = SilentRank(suspects[0], key, whole, others, since_ns, savers, bool(away))
+                silent = set()  # the rules for any late rank keep this one from counting
+            if suspects := away or [one for one in owing if one.id[0] in silent]:
+                key = shards[-1].key
+                found[save] = SilentRank(
+                    suspects[0], key, whole, others, since_ns, savers, bool(away)
+                )
         return found
 
-    def _was_away(self, process: Writer, since_ns: int) -> bool:
-        return process.status == NODE_LOST or self._site.away_ns(process.id[0]) > since_ns
-
-    def _parts(self, series: KeptSeries, whole: Save) -> list[KeptSeries]:
-        """Returns the series that may have other parts of its saves: rank_1/ beside rank_0/, or critic/ beside actor/."""
+    def _saved_with(
+        self, series: KeptSeries, save: Save, margin_ns: float
+    ) -> dict[KeptSeries, Save]:
+        """Returns the other parts of a save: rank_1/ beside rank_0/, or critic/ beside actor/."""
         home = posixpath.dirname(series.record.name)
-        if not whole.written or (run := without_part(home)) == home:
-            return []
-        homes = {one: posixpath.dirname(name) for name, one in self._book.series.items()}
-        return [one for one, path in homes.items() if home != path != run == without_part(path)]
+        run = without_part(home)
+        return {
+            part: other
+            for name, part in (self._book.series.items() if run != home else ())
+            if (path := posixpath.dirname(name)) not in (home, run) and without_part(path) == run
+            for other in part.history.saves
+            if other.written and abs(other.saved_ns - save.saved_ns) <= margin_ns
+        }
 
     def _shards(
         self,
@@ -119,25 +136,29 @@ class SilentRanks:
     ) -> list[SavedFile]:
         """Returns the weights of a *whole* save that have *short* roles, and cannot be those of another job."""
         saves, shards = {series: whole} | beside, []
-        commit = self._book.grouping.policy.commit_for(whole.written) if short else ""
+        commit = self._book.grouping.policy.commit_for(whole.written)
         keys = (key for save in saves.values() for key in save.listing.files)
         # done_vit and done_cnn end the saves of two jobs.
         has_commit = bool(commit) and sum(is_commit(commit, key) for key in keys) < 2
-        for part, save in saves.items() if short else ():
+        for part, save in saves.items():
             pointers = whole.pointers.keys() | save.pointers.keys()
-            has_end = has_commit or bool(pointers & series.trackers.keys() & part.trackers.keys())
-            has_end = has_end or (part is series and bool(whole.markers()))
+            has_same_end = has_commit or bool(
+                pointers & series.trackers.keys() & part.trackers.keys()
+            )
             for file in _weights([save]):
-                if (role := role_in_job(file.key)) not in short:
-                    continue
-                habit, group = save.habit.names, self._book.group_of(file.key)
-                is_usual = not habit or part.history.name_of(file.key) in habit
+                role, group = role_in_job(file.key), self._book.group_of(file.key)
+                is_of_rank = _OF_RANK.search(file.key) is not None
+                # step_5/0.pt and step_5/critic.pt are parts of one save. vit_5.pt and cnn_5.pt need not be.
                 is_inside = bool(group and (group.entry != file.key or role in present))
-                if _OF_RANK.search(file.key) or has_end or (part is series and is_inside):
-                    # Another process may write replay.pkl only at times.
-                    is_state = is_named_like_state(file.key) or _OF_RANK.search(file.key)
-                    is_state = is_state or part is not series
-                    shards += [file] if role in present or (is_usual and is_state) else []
+                is_inside = part is series and (is_inside or bool(whole.markers()))
+                # Another process may write replay.pkl only at times.
+                is_usual = (
+                    not save.habit.names or part.history.name_of(file.key) in save.habit.names
+                )
+                is_state = is_of_rank or part is not series or is_named_like_state(file.key)
+                is_needed = role in present or (is_usual and is_state)
+                if role in short and is_needed and (is_of_rank or has_same_end or is_inside):
+                    shards.append(file)
         return shards
 
     def _resumed_with(self, savers: list[Writer], shards: list[SavedFile]) -> list[Writer]:
@@ -163,18 +184,6 @@ def _owes(rank: Writer, save: Save, savers: list[Writer], shards: list[SavedFile
     return not {role_in_job(file.key) for file in shards}.isdisjoint(map(role_in_job, keys))
 
 
-def _saved_with(
-    save: Save, parts: Iterable[KeptSeries], margin_ns: float
-) -> dict[KeptSeries, Save]:
-    """Returns the saves that other parts have made at the time of a save."""
-    return {
-        part: other
-        for part in parts
-        for other in part.history.saves
-        if other.written and abs(other.saved_ns - save.saved_ns) <= margin_ns
-    }
-
-
 def _other_parts(save: Save, beside: dict[KeptSeries, Save]) -> Iterator[Save]:
     """Yields the newest save of each part that has the step of a save, and follows the one in *beside*."""
     for part, whole in beside.items():
@@ -193,9 +202,9 @@ def _weights(saves: Iterable[Save]) -> list[SavedFile]:
     return weights
 
 
-def _shape(files: list[SavedFile]) -> Shape:
+def _shape(saves: list[Save]) -> Shape:
     sizes = defaultdict(list)
-    for file in files:
+    for file in _weights(saves):
         sizes[role_in_job(file.key)].append(file.size)
     return dict(sizes)
 

@@ -346,7 +346,7 @@ class Recoverer:
         return new is not None and new.ino != directory.ino and new.uid != directory.uid
 
     def _with_lost_saves(self, series: KeptSeries, plan: Restoration) -> Restoration:
-        """Adds the numbered saves with lost files, or without a silent rank, that lie between the one that returns and the job's record."""
+        """Adds the numbered saves that have lost a file or a rank, between the one that returns and the record."""
         aside = {entry.key: entry for entry in plan.aside}
         for save in series.history.current.values() if plan.is_of_series else ():
             files = [file for file in save.listing.files.values() if file.key not in aside]

@@ -68,10 +68,13 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
 
 def without_rank(job: WritingJob, facts: Facts, since_ns: int, rank: LateRank) -> Decision | None:
     """Undoes all saves after *since_ns*, which lack a silent rank. None: the job has made none."""
-    saves = [save for save in job.saves if any(one.began_ns > since_ns for one in save.large)]
+    saves = [
+        one for one in job.saves if any(w.began_ns > since_ns for w in one.large or one.writes)
+    ]
     role = role_in_job(rank.key)
     # Other weights, such as an export, may come first.
-    first = next((one for one in saves if role in one.kind), next(iter(saves), None))
+    alike = (one for one in saves if role in one.kind)
+    first = next(alike, next((one for one in saves if one.large), None))
     if first is None:
         return None
     process, case = rank.process, ComparedSave(job, first, facts)
@@ -79,9 +82,14 @@ def without_rank(job: WritingJob, facts: Facts, since_ns: int, rank: LateRank) -
     decision = Decision(job, first, Evidence.DECLARED, reason, key=rank.key)
     if all(one.has_ended_well for one in job.writers if one.id != process.id):
         # The job has finished, so it may not need that rank.
-        return decision._replace(is_doubt=True)
-    # The record of this job lacks the rank, so only a kept checkpoint can be the save that returns.
-    return decision._replace(job=job._replace(saves=saves), writes=_whole_save(case), is_loss=True)
+        return decision._replace(job=job._replace(saves=saves), is_doubt=True)
+    # The records of the ranks begin at different times, so the first save may include whole ones.
+    own = [write for write in first.writes if write.began_ns > since_ns]
+    first = Burst(own, first.large_roles, first.ended_by, first.ends)
+    writes = [write for write in _whole_save(case) if write.began_ns > since_ns]
+    # Only a kept checkpoint has the file of that rank, so no recorded save may return.
+    job = job._replace(saves=[first, *(save for save in saves if save.began_ns > first.began_ns)])
+    return decision._replace(job=job, save=first, writes=writes, is_loss=True)
 
 
 def running_saves(job: WritingJob) -> list[Burst]:

@@ -23,6 +23,7 @@ from replicator.writeback.cutting.cut_order import BEING_WRITTEN, LOST, CutOrder
 from replicator.writeback.cutting.cuts import SAMPLES, CutChoice, Cuts
 from replicator.writeback.cutting.open_outputs import CutSnapshots, OpenOutputs
 from replicator.writeback.cutting.scopes import Scopes
+from replicator.writeback.cutting.withheld_saves import LACKS_RANK, keys_without_rank
 from replicator.writeback.manifests.store_side import SafeStore
 from replicator.writeback.planning.deletions import EarlyDeletions
 from replicator.writeback.planning.differences import Difference
@@ -33,7 +34,6 @@ from replicator.writeback.transfer.unsure_keys import UnsureKeys
 
 BUSY_LOOK_S = 0.1  # between two looks at a save of many files, which shares the event loop
 _NAMES_UPLOAD = UploadDecision(UploadAction.HOLD, "it names a file that is being uploaded")
-_LACKS_RANK = UploadDecision(UploadAction.HOLD, "its save lacks a rank whose node is silent")
 _ReadPointers = Callable[[dict[str, Difference]], Awaitable[object]]
 
 
@@ -56,7 +56,7 @@ class Cut(NamedTuple):
 
     async def add_holds(self, by_rules: Held, unreadable: Held) -> Held:
         """Returns the changes that wait. It adds a running save, and the pointers to files that the cut lacks."""
-        by_rules = by_rules | dict.fromkeys(self.withheld, _LACKS_RANK)
+        by_rules = by_rules | dict.fromkeys(self.withheld, LACKS_RANK)
         held = await self.order.hold(self.changes, by_rules, self.choice.running) | unreadable
         async for found in in_slices(self.changes.values()):
             if any(map(self.left_out.overlaps, found.new_names)):
@@ -146,7 +146,9 @@ class Cutter:
         at_s, at_ns = trio.current_time(), self.transfer.now_ns()
         spared = self.deletions.spared_in(self.unit)
         changes = await self._take_changes(choice, at_s, read_pointers)
-        withheld = {key: changes.pop(key) for key in await self._without_rank(changes)}
+        withheld = {
+            key: changes.pop(key) for key in await keys_without_rank(self.schedule, changes)
+        }
         is_exact = not choice.is_forced and any(map(self._is_new_weights, changes.values()))
         if not choice.is_forced:
             self.closed.add_to(changes, has_save=is_exact)
@@ -161,33 +163,6 @@ class Cutter:
         keys = withheld.keys() - changes.keys() - {*self.claimed}  # a target may have such a name
         changes |= {key: withheld[key] for key in keys}
         return Cut(changes, choice, self._order, at_s, at_ns, is_exact, spared, left_out, keys)
-
-    async def _without_rank(self, changes: dict[str, Difference]) -> list[str]:
-        """Returns the keys that would put a save without a silent rank, or its pointer, in the place of a whole one."""
-        schedule, book, keys = self.schedule, self.schedule.book, list[str]()
-        for series in () if schedule.draining else list(book.series.values()):
-            if (rank := series.silent_rank) is None:
-                continue
-            if schedule.awaited and not series.deaths and all(one.ended_ns for one in rank.savers):
-                continue  # the job has ended, and no recovery follows
-            whole = rank.whole
-            names = {*series.trackers, *(() if whole.label else (*whole.names, *whole.written))}
-            names.update(one.key for files in series.record.companions.values() for one in files)
-            async for key, found in in_slices(list(changes.items())):
-                place, new = book.locate(key), found.new
-                if found.is_output or (
-                    new and new.attr.mtime_ns < rank.since_ns and not found.checkpoint
-                ):
-                    continue
-                if place and place.group and place.series == series.record.name:
-                    # Shards without their marker mislead few jobs, and RAM or fsync(2) may wait for them.
-                    is_urgent = found.is_data and (found.forced or schedule.has_memory_pressure)
-                    save = series.history.current.get(place.label)
-                    is_whole = save is not None and save.is_complete
-                    keys += [key] if new and not (is_urgent or is_whole) else []
-                elif key in names and not key.endswith("/"):
-                    keys.append(key)
-        return list(dict.fromkeys(keys))
 
     async def _take_changes(
         self, choice: CutChoice, at_s: float, read_pointers: _ReadPointers

@@ -1,6 +1,7 @@
 """Silence is no proof that a rank has left its job. On the virtual clock."""
 
 import itertools
+import json
 import pickle
 import re
 
@@ -262,6 +263,24 @@ def test_a_job_that_really_shrinks_goes_on(layout, how):
         await job.assert_last_save_counts()
 
     play(story, layout)
+
+
+@pytest.mark.parametrize(("named", "counts"), [((0, 1), True), ((0, 1, 2), False)])
+def test_an_index_shows_whether_a_shard_is_owed(named, counts):
+    async def story(job, node):
+        node.power_off()
+        await job.play("30s")
+        for step in 4, 5:
+            index = {"weight_map": {f"w{rank}": f"rank_{rank}.pt" for rank in named}}
+            await job.play(job.words(step, (0, 1)))
+            key = f"run/step_{step}/model.index.json"
+            await job._process(0).write(key, json.dumps(index).encode())
+            await job.play(f"latest=step_{step} 20s")
+        await job.play("70s")
+        assert (job.in_store()["run/latest"] == b"step_5") == counts
+        assert (await job.safe_ns() > job.whole_ns) == counts
+
+    play(story, "tracker")
 
 
 def test_an_idle_rank_on_a_healthy_node_is_not_awaited():
