@@ -62,10 +62,10 @@ class LastSaves:
         """Decides about the last save of a job. Needs the lock of a series that it has written."""
         job, facts = await self.gather(series, job)
         decision = await self.decide_by(job, await self._with_contents(series, job, facts))
-        if wider := await self._without_silent_rank(series, job, facts):
-            # The ranks may hang in their only such save, so the usual decision does not wait for them.
-            if not decision.writes or len(wider.job.saves) > 1:
-                return wider
+        wider = await self._without_silent_rank(series, job, facts)
+        # The ranks may hang in their only such save, so the usual decision does not wait for them.
+        if wider and (not decision.writes or len(wider.job.saves) > 1):
+            return wider
         if not (decision.writes and job.neighbours):
             return decision
         return await run_in_thread(with_partners, decision, facts.group_of, self._names.now_ns())
