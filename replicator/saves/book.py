@@ -13,7 +13,7 @@ import itertools
 import math
 import posixpath
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -244,14 +244,11 @@ class KeptSeries:
         if late is not None:
             late.early_parts.add(self)
 
-    def note_judged(self, found: Mapping[Save, SilentRank], began_ns: int) -> None:
-        """A review has judged its saves, and has *found* those that lack a silent rank."""
-        self.judged_ns = began_ns
-        saves = reversed(self.history.since_complete())
-        last = next((one for one in saves if one in found or _is_closed(one)), None)
-        before, self.silent_rank = self.silent_rank, found.get(last) if last else None
-        if self.silent_rank and not before:
+    def note_judged(self, silent_rank: SilentRank | None, began_ns: int) -> None:
+        """A review has judged its saves. *silent_rank*: the newest ones lack it."""
+        if silent_rank and not self.silent_rank:
             self.wake(has_changed=True)  # the listing has had only its newest saves
+        self.silent_rank, self.judged_ns = silent_rank, began_ns
 
     def wake_early_parts(self) -> None:
         """It has changed, and has a complete save, for which other parts may wait."""
@@ -442,10 +439,6 @@ class KeptSeries:
         )
         is_outdated = self.needs_listing or self.lock.locked()
         return is_outdated or any(below.startswith(each.key.rstrip("/") + "/") for each in entries)
-
-
-def _is_closed(save: Save) -> bool:
-    return bool(save.data()) and not save.listing.writing
 
 
 class SeriesBook:

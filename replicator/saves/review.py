@@ -146,7 +146,7 @@ class Reviewer:
             await run_in_thread(history.judge, facts)
         else:
             history.judge(facts)
-        series.note_judged(lacking, now_ns)
+        series.note_judged(self._silent_ranks.of_newest(series, lacking), now_ns)
         self.proofs.review(series)
 
     def _forget_learned(self, series: KeptSeries, listings: dict[str, SaveListing]) -> None:

@@ -54,6 +54,16 @@ class SilentRanks:
             found |= await self._after(series, whole, saves) if saves else {}
         return found
 
+    def of_newest(self, series: KeptSeries, found: dict[Save, SilentRank]) -> SilentRank | None:
+        """Returns the rank that the newest closed save lacks, once the saves that were *found* are judged."""
+        saves, known = series.history.since_complete(), series.silent_rank
+        closed = [one for one in saves if one in found or (one.data() and not one.listing.writing)]
+        if closed and known and known.was_away and closed[-1].saved_ns <= known.whole.saved_ns:
+            # A recovery has set step_5/ aside while its job lives, and `latest` may still get that name.
+            savers = filter(None, (self._book.writers.get(one.id) for one in known.savers))
+            return known if series.deaths or not all(one.ended_ns for one in savers) else None
+        return found.get(closed[-1]) if closed else None
+
     async def _after(
         self, series: KeptSeries, whole: Save, saves: list[Save]
     ) -> dict[Save, SilentRank]:

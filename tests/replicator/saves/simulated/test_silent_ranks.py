@@ -211,6 +211,23 @@ def test_the_job_goes_back_if_it_dies_before_the_loss_shows(layout):
     play(story, layout)
 
 
+@pytest.mark.parametrize(
+    ("layout", "later"),
+    cases(["tracker", "commit", "fixed commit"], (0, 2), default=[("tracker", 0)]),
+)
+def test_no_pointer_follows_a_save_that_the_loss_has_undone(layout, later):
+    """The other ranks wait at a barrier until after the recovery."""
+
+    async def story(job, node):
+        node.cut()
+        await job.play(f"{job.words(4, (0, 1))} 30s {job.marker.replace('#', '4')} 70s")
+        await job.assert_nothing_counts()
+        await job.save(range(5, 5 + later))
+        await job.assert_goes_back()
+
+    play(story, layout)
+
+
 @pytest.mark.parametrize("layout", mostly_long(list(LAYOUTS), "tracker", "fixed commit"))
 def test_the_saves_count_when_the_rank_delivers(layout):
     async def story(job, node):
