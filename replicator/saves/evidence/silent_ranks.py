@@ -77,6 +77,7 @@ class SilentRanks:
         others = [file for one in beside.values() for file in one.written.values()]
         for part, one in beside.items():
             others += part.record.companions.get(one.saved_ns, ())
+        began_ns, saved_ns = whole.first_ns, whole.saved_ns
         ranks, savers, found = dict[WriterId, Writer](), list[Writer](), dict[Save, SilentRank]()
         async for save in in_slices(saves[::-1]):
             # 1. The save has fewer bytes of some role.
@@ -88,22 +89,20 @@ class SilentRanks:
                 continue
 
             # 2. A process of the same job owes them. The record of a running one has only its last saves.
-            if not (savers or authors(files)):  # the record arrives apart from the names
+            if save is saves[-1] and not authors(files):  # it arrives apart from the names
                 await self._site.catch_up_writers()
             if not (savers := authors(files) or savers):
                 continue
-            if has_resumed := all(one.born_ns > whole.saved_ns for one in savers):
+            if has_resumed := all(one.born_ns > saved_ns for one in savers):
                 ranks = {one.id: one for one in self._resumed_with(savers, shards)}
             else:
                 ranks |= {one.id: one for one in (*authors(shards), *savers)}
-            owing = [one for one in ranks.values() if _owes(one, save, savers, shards)]
+            owing = list(_owing(ranks.values(), save, savers, shards))
 
             # 3. Its node has been without a lease. A rank that has returned may also write deleted steps anew.
             away_ns = {one.id: self._site.away_ns(one.id[0]) for one in (*owing, *savers)}
-            away = [
-                one for one in owing if one.status == NODE_LOST or away_ns[one.id] > whole.first_ns
-            ]
-            away += [one for one in savers if owing and whole.first_ns < away_ns[one.id] < now_ns]
+            away = [one for one in owing if one.status == NODE_LOST or away_ns[one.id] > began_ns]
+            away += [one for one in savers if owing and began_ns < away_ns[one.id] < now_ns]
 
             # 4. Or its node may be about to lose its lease.
             silent = {one.id[0] for one in owing if not one.ended_ns} - {
@@ -145,12 +144,13 @@ class SilentRanks:
         present: Shape,
     ) -> list[SavedFile]:
         """Returns the weights of a *whole* save that have *short* roles, and cannot be those of another job."""
-        saves, shards = {series: whole} | beside, []
+        saves, shards, has_marker = {series: whole} | beside, [], bool(whole.markers())
         commit = self._book.grouping.policy.commit_for(whole.written)
         keys = (key for save in saves.values() for key in save.listing.files)
         # done_vit and done_cnn end the saves of two jobs.
         has_commit = bool(commit) and sum(is_commit(commit, key) for key in keys) < 2
         for part, save in saves.items():
+            habit = set(save.habit.names)
             pointers = whole.pointers.keys() | save.pointers.keys()
             has_same_end = has_commit or bool(
                 pointers & series.trackers.keys() & part.trackers.keys()
@@ -160,11 +160,9 @@ class SilentRanks:
                 is_of_rank = _OF_RANK.search(file.key) is not None
                 # step_5/0.pt and step_5/critic.pt are parts of one save. vit_5.pt and cnn_5.pt need not be.
                 is_inside = bool(group and (group.entry != file.key or role in present))
-                is_inside = part is series and (is_inside or bool(whole.markers()))
+                is_inside = part is series and (is_inside or has_marker)
                 # Another process may write replay.pkl only at times.
-                is_usual = (
-                    not save.habit.names or part.history.name_of(file.key) in save.habit.names
-                )
+                is_usual = not habit or part.history.name_of(file.key) in habit
                 is_state = is_of_rank or part is not series or is_named_like_state(file.key)
                 is_needed = role in present or (is_usual and is_state)
                 if role in short and is_needed and (is_of_rank or has_same_end or is_inside):
@@ -185,13 +183,17 @@ class SilentRanks:
         ]
 
 
-def _owes(rank: Writer, save: Save, savers: list[Writer], shards: list[SavedFile]) -> bool:
-    """Returns whether a process has had files like *shards*, and has neither written a save nor exited before it."""
-    has_exited = rank.status != NODE_LOST and 0 < rank.ended_ns < save.last_ns
-    if has_exited or any(rank.id == one.id for one in savers):
-        return False
-    keys = (*(one.key for one in rank.writes), *(one.key for one in rank.reads))
-    return not {role_in_job(file.key) for file in shards}.isdisjoint(map(role_in_job, keys))
+def _owing(
+    ranks: Iterable[Writer], save: Save, savers: list[Writer], shards: list[SavedFile]
+) -> Iterator[Writer]:
+    """Yields the processes that have had files like *shards*, and have neither written a save nor exited before it."""
+    done, last_ns = {one.id for one in savers}, save.last_ns
+    roles = {role_in_job(file.key) for file in shards}
+    for rank in ranks:
+        has_exited = rank.status != NODE_LOST and 0 < rank.ended_ns < last_ns
+        if not (has_exited or rank.id in done):
+            keys = (*(one.key for one in rank.writes), *(one.key for one in rank.reads))
+            yield from () if roles.isdisjoint(map(role_in_job, keys)) else [rank]
 
 
 def _other_parts(save: Save, beside: dict[KeptSeries, Save]) -> Iterator[Save]:

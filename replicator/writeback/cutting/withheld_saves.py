@@ -25,12 +25,13 @@ async def keys_without_rank(schedule: Schedule, changes: Mapping[str, Difference
         whole, companions = rank.whole, series.record.companions.values()
         fixed = {*series.trackers, *(() if whole.label else (*whole.names, *whole.written))}
         fixed.update(one.key for files in companions for one in files if one.key[-1] != "/")
+        began_ns = whole.first_ns
         async for found in in_slices(list(changes.values())):
             place, new = book.locate(found.key), found.new
             if place and place.group and place.series == series.record.name:
                 # RAM or fsync(2) may wait for a shard, which replaces nothing without its marker.
                 is_urgent = found.is_data and (found.forced or schedule.has_memory_pressure)
-                is_later = new is not None and new.attr.mtime_ns > whole.first_ns
+                is_later = new is not None and new.attr.mtime_ns > began_ns
                 is_held = is_later and not (
                     is_urgent or book.is_complete(place.series, place.label)
                 )
