@@ -4,7 +4,9 @@ import os
 import random
 import re
 import shlex
+import shutil
 import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,7 +16,7 @@ from mount.daemon.bootstrap.membership import quorum_advice
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.state_dir import Address
 from tests.mount.bootstrap.conftest import Node
-from tests.support.waiting import DEADLINE, wait_until
+from tests.support.waiting import DEADLINE, DEADLINE_S, wait_until
 
 
 def wait_for_text(reader: Node, name: str, text: str) -> None:
@@ -56,7 +58,7 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     b.kill()
     c.kill()
     wait_until(lambda: not d.agent()["has_quorum"], "d notices the loss", 0.2)
-    (d.path / "second").write_text("without a quorum")
+    writer = subprocess.Popen(["sh", "-c", 'printf "without a quorum" >"$0"', d.path / "second"])
     printed = " ".join(d.mount.cli("status", str(d.path)).stdout.split())
     assert "you need not act" in printed and "recover-quorum" not in printed
     advice = quorum_advice(d.state, str(d.path), f"ckptfs recover-quorum {d.path}")  # if that fails
@@ -65,6 +67,7 @@ def test_cluster_outlives_its_first_node_and_its_quorum(node, tmp_path):
     d.mount.cli(*shlex.split(command[1]))
     assert d.mount.status()["cluster"]["etcd"] == "reachable"
     d.wait_for_members("d")
+    assert writer.wait(DEADLINE_S) == 0
 
     # b returns with the database of the old quorum, and without a token
     token.unlink()
@@ -100,6 +103,25 @@ def test_etcd_survives_kills_and_unmounts_of_its_nodes(node):
     b.mount.cli("umount", str(b.path), "--timeout", DEADLINE)
     b.start("--join", a.answer["join"], "--set-aside")
     assert os.listdir(b.path) == ["kept"]
+
+
+@pytest.mark.long
+@pytest.mark.mount
+@pytest.mark.services
+def test_a_survivor_without_a_store_brings_its_files_into_a_new_cluster(node):
+    *members, survivor = map(node, "abcd")
+    token = members[0].start("--new-cluster")["token_file"]
+    for one in members[1:]:
+        one.join(members[0], token)
+    members[0].wait_for_members("abc")
+    survivor.join(members[0], token)
+    (survivor.path / "model.pt").write_text("weights")
+    for one in members:
+        one.kill()
+    survivor.mount.cli("umount", str(survivor.path), "--no-drain", check=False)
+    shutil.rmtree(survivor.state.path)
+    survivor.start("--new-cluster")
+    assert (survivor.path / "model.pt").read_text() == "weights"
 
 
 def random_members(rng: random.Random) -> tuple[list[EtcdMember], set[int]]:
