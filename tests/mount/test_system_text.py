@@ -50,4 +50,4 @@ def test_user_of_a_mount_is_named_whatever_its_name(tmp_path):
     with subprocess.Popen([sys.executable, "-c", MAPS_FILES, path], **pipes) as process:
         process.stdout.readline()
         assert mounts._uses(str(process.pid), str(tmp_path))
-        assert mounts._name_of(str(process.pid)).startswith("обучени")
+        assert mounts.describe_process(str(process.pid)).startswith("обучени")

@@ -57,7 +57,6 @@ LIMITS = (
         4,
     )
     | {
-        "replicator.cluster.names.cluster_metadata.UNUSED_S": 65,
         "replicator.cluster.transport.part_upload.MAX_CACHED": 1,  # a census counts several items for each
     }
 )

@@ -67,7 +67,7 @@ def test_an_endless_save_leaves_transfers_half_of_the_time():
         await node.write("second", DATA)
         assert await gets_replica(node, "second", SOON_S)
         await trio.sleep(PAUSE_S)
-        await node.open("scheduler")  # by chance, "optimizer" may have the size of the last look
+        await node.open("scheduler.pt")  # by chance, "optimizer" may have the size of the last look
         await node.write("third", DATA)
         assert not await gets_replica(node, "third", SOON_S)
         assert not any("cannot copy" in line for line in cluster.log)

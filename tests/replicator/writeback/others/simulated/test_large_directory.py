@@ -54,7 +54,7 @@ def contents(top):
     return {str(path.relative_to(top)): path.is_file() and path.read_bytes() for path in paths}
 
 
-def play(top, story, seed=0):
+def play(top, story, seed=0, *, has_timeout=True):
     """Runs a story with the cluster, its elected node and another one."""
 
     async def start(cluster):
@@ -65,7 +65,7 @@ def play(top, story, seed=0):
         cluster.store.used.clear()
         await story(cluster, elected, other)
 
-    run(start, seed=seed, has_store=True, read_timeout_s=30)
+    run(start, seed=seed, has_store=True, **({"read_timeout_s": 30} if has_timeout else {}))
 
 
 def test_only_the_used_names_are_read(top):
@@ -125,7 +125,7 @@ def test_first_look_waits_for_a_silent_store(top):
         cluster.nursery.start_soon(heal_later)
         assert await node.listdir("run") == ["step_1/"]
 
-    play(top, story)
+    play(top, story, has_timeout=False)
 
 
 @long
