@@ -7,6 +7,7 @@ Invariants:
 """
 
 import posixpath
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from fs.checkpoints.save import Evidence, Wholeness
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.checkpoints.vocabulary import is_result, is_tracker
 from fs.writers.bursts import Burst, under_final_names
-from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
+from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, WriterId, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS, ComparedSave, Facts, LateRank
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.verdicts import damage_of, judge_save
@@ -66,11 +67,20 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
     return decision if decision.writes else _by_torn_new_name(last) or decision
 
 
+def _has_delivered(save: Burst, rank: WriterId, since_ns: int) -> bool:
+    """Returns whether a rank has closed as many weights of a save since then as any other."""
+    closed = Counter(w.writer for w in save.large if w.began_ns > since_ns and not w.is_open)
+    return 0 < closed[rank] == max(closed.values())
+
+
 def without_rank(job: WritingJob, facts: Facts, since_ns: int, rank: LateRank) -> Decision | None:
     """Undoes all saves after *since_ns*, which lack a silent rank. None: the job has made none."""
     saves = [
         one for one in job.saves if any(w.began_ns > since_ns for w in one.large or one.writes)
     ]
+    # *since_ns* can lie inside a save that the rank has still finished, in another series of its job.
+    while saves and _has_delivered(saves[0], rank.process.id, since_ns):
+        del saves[0]
     role = role_in_job(rank.key)
     # Other weights, such as an export, may come first.
     alike = (one for one in saves if role in one.kind)
