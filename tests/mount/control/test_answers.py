@@ -23,6 +23,7 @@ KINDS = ("ram", "durable", "read-only", "elected", "member", "publisher", "uploa
 # their values depend on time, on chance or on the machine
 VOLATILE = re.compile(
     r".*_(ns|s)|etcd_.*|ino|generation|(used|free|memory|peer_sent|peer_received)_bytes|metadata|activity|version|address"
+    r"|under_replicated_.*"  # a count can fall between the snapshot of an open log and its copy
 )
 REQUESTS = [
     ("status", "", {}),
