@@ -90,8 +90,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach etcd and works offline"
-          action: "check etcd; no data is lost, and nodes merge their changes when etcd is back"
+          summary: "{{ $labels.instance }} cannot reach etcd, so its calls wait"
+          action: "check etcd; no data is lost, and the calls go on when etcd is back"
       - alert: CkptfsTierFailing
         expr: sum by (instance) (rate(ckptfs_tier_requests_total{outcome="failed"}[5m])) > 0.1 * sum by (instance) (rate(ckptfs_tier_requests_total[5m]))
         for: 5m

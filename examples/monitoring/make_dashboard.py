@@ -260,7 +260,7 @@ ADVICE = {
     "Not uploaded": "Data that is only in the RAM of nodes. `ckptfs unsaved MOUNTPOINT` lists the files and reasons.",
     "Oldest change": "Rises until a rule allows the upload, or while the store does not accept it.",
     "Refused objects": "`ckptfs status MOUNTPOINT` shows why: credentials, a policy, or the name of the bucket.",
-    "Offline nodes": "These nodes cannot reach etcd. They keep working, and merge their changes when etcd is back.",
+    "Offline nodes": "These nodes cannot reach etcd. Their calls wait until it is back.",
     "Disk failures": "`ckptfs status MOUNTPOINT` shows why. Without its disk, a node must fit new files into RAM.",
     "Blocked by a full cache": "Blocked writers get ENOSPC after a while. Delete old checkpoints.",
 }
