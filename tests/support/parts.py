@@ -23,6 +23,8 @@ LONG_PARTS = {
     "healing-5": "cluster/healing/test_short_times_5.py",
     "healing-defaults-1": "cluster/healing/test_default_times_1.py",
     "healing-defaults-2": "cluster/healing/test_default_times_2.py",
+    "consistency-1": "cluster/consistency/test_series_1.py",
+    "consistency-2": "cluster/consistency/test_series_2.py",
     "restarted": "cluster/generated/test_restarted.py",
     "restarted-direct": "fs/direct/test_generated_jobs.py",
     "generated": "cluster/generated/*",

@@ -28,19 +28,19 @@ class Bucket:
         self.options = "--durable", f"s3://{self._name}/{PREFIX}", "--s3-endpoint", self._proxy.url
 
     def owner(self) -> dict[str, Any]:
-        return json.loads(self._read(".ckptfs-tier/owner") or "{}")
+        return json.loads(self.read(".ckptfs-tier/owner") or "{}")
 
     def generation(self) -> Generation:
         owner = self.owner()
         return Generation(owner["id"], owner["cluster"]["generation"]["number"])
 
     def latest_step(self) -> int:
-        pointer = self._read(f"{RUN.name}/{POINTER}")
+        pointer = self.read(f"{RUN.name}/{POINTER}")
         return 0 if pointer is None else step_of(pointer.decode())
 
     def download(self, step: int, directory: Path) -> None:
         for key in self.keys(f"{RUN.name}/{name_of(step)}/"):
-            if not key.endswith("/") and (data := self._read(key)) is not None:
+            if not key.endswith("/") and (data := self.read(key)) is not None:
                 (directory / Path(key).name).write_bytes(data)
 
     def keys(self, below: str = "") -> list[str]:
@@ -60,7 +60,7 @@ class Bucket:
         assert not self._proxy.errors, f"the proxy has failed: {self._proxy.errors}"
         assert not self._rules.swallowed, f"void uploads were completed: {self._rules.swallowed}"
 
-    def _read(self, key: str) -> bytes | None:
+    def read(self, key: str) -> bytes | None:
         client = self._rgw.owner
         try:
             return client.get_object(Bucket=self._name, Key=f"{PREFIX}/{key}")["Body"].read()

@@ -1,4 +1,4 @@
-"""Calls a function on a machine, in a fork of a server that has imported torch and the command line once."""
+"""Calls a function on a machine, in a fork of a server that has imported the slow modules once."""
 
 import multiprocessing
 import os
@@ -9,14 +9,17 @@ import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from tests.cluster.healing.machine import Machine
 
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(
-    [f"{__package__}.{module}" for module in ("calls", "training", "probes")]
-)
+
+
+def preload(*modules: ModuleType) -> None:
+    """Names the modules that the server imports. It has no effect after the first call."""
+    _context.set_forkserver_preload([__name__, *(module.__name__ for module in modules)])
 
 
 class Call:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from fs.safety_times import CLAIM_S, RENEW_S
 from tests.cluster.healing.machines import PLACES
-from tests.cluster.healing.site import Site
+from tests.cluster.healing.training_site import TrainingSite
 
 KINDS = "replace", "replace", "reboot", "pause", "cut"
 MOMENTS = "shards", "metadata", "pointer", "pruning"  # of a save: what the job is about to do
@@ -74,7 +74,7 @@ class Fault:
         return text + f", in a save before its {self.moment}" * bool(self.moment)
 
 
-def inflict(site: Site, fault: Fault) -> float:
+def inflict(site: TrainingSite, fault: Fault) -> float:
     """Returns when the last victim is back, with the seconds that it was away."""
     machines = site.machines
     if fault.moment:

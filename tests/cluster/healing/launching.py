@@ -3,6 +3,7 @@
 The series is the first process of its PID namespace, so all its processes, mounts and links end with it.
 """
 
+import argparse
 import os
 import re
 import shutil
@@ -12,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from tests.support.harness import DROP_OTHER_MOUNTS, REPO_ROOT
-from tests.upgrade.installing import copy_checkout
+from tests.upgrade.installing import code_of, copy_checkout
 
 LOGS = REPO_ROOT / "build/healing"
 SHORT_TIMES = {"RENEW_S": 5.0, "CLOCK_SKEW_S": 5.0, "LEASE_S": 3.0, "JOB_RENEW_S": 2.0}
@@ -23,24 +24,38 @@ ISOLATED = (
 )
 
 
-def launch(seed: int, rounds: int, *, defaults: bool, first: int = 1) -> int:
-    """Runs a series, and returns its exit status. Only a series that fails leaves its logs."""
+def parser_of(package: str, description: str) -> argparse.ArgumentParser:
+    """Returns a parser with the options that each kind of series has."""
+    parser = argparse.ArgumentParser(prog=f"python -m {package}", description=description)
+    parser.add_argument("seed", type=int)
+    parser.add_argument("rounds", type=int)
+    parser.add_argument("--defaults", action="store_true", help="do not shorten the timeouts")
+    parser.add_argument("--first", type=int, default=1, metavar="ROUND", help="skip earlier rounds")
+    parser.add_argument("--commit", help="run the ckptfs of this commit, and not of the checkout")
+    parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
+    return parser
+
+
+def launch(package: str, arguments: list[str], options: argparse.Namespace) -> int:
+    """Runs *package* again with `--inside`, and returns its exit status. Only a series that fails leaves its logs."""
     LOGS.mkdir(parents=True, exist_ok=True)
-    logs = Path(tempfile.mkdtemp(prefix=f"seed-{seed}-", dir=LOGS))
-    arguments = [str(seed), str(rounds), f"--first={first}", *["--defaults"] * defaults]
-    print(f"seed {seed}, logs in {logs}", flush=True)
+    logs = Path(tempfile.mkdtemp(prefix=f"seed-{options.seed}-", dir=LOGS))
+    print(f"seed {options.seed}, logs in {logs}", flush=True)
     with tempfile.TemporaryDirectory(prefix="healing-") as code:
-        copy_checkout(Path(code))
-        if not defaults:
+        if options.commit:
+            shutil.copytree(code_of(options.commit), code, dirs_exist_ok=True)
+        else:
+            copy_checkout(Path(code))
+        if not options.defaults:
             _shorten(Path(code, "fs/safety_times.py"))
         status = subprocess.call(
-            [*ISOLATED, sys.executable, "-m", __package__, *arguments, f"--inside={logs}"],
+            [*ISOLATED, sys.executable, "-m", package, *arguments, f"--inside={logs}"],
             cwd=code,
             env=_environment(code),
             stdin=subprocess.DEVNULL,
         )
     if status:
-        print(f"FAILED: python -m {__package__}", *arguments)
+        print(f"FAILED: python -m {package}", *arguments)
         print(f"logs in {logs}:", *sorted(path.name for path in logs.iterdir()), flush=True)
     else:
         shutil.rmtree(logs)

@@ -79,7 +79,7 @@ class Machine:
         self._holder.wait(DEADLINE_S)
 
     def pause(self) -> None:
-        while running := self._pids() - self._stopped:
+        while running := self.pids() - self._stopped:
             _signal(running, signal.SIGSTOP)
             self._stopped |= running
 
@@ -87,7 +87,7 @@ class Machine:
         _signal(self._stopped, signal.SIGCONT)
         self._stopped = set()
 
-    def _pids(self) -> set[int]:
+    def pids(self) -> set[int]:
         own, found = os.readlink(f"/proc/{self.pid}/ns/pid"), set()
         for entry in filter(str.isdigit, os.listdir("/proc")):
             with contextlib.suppress(OSError):

@@ -6,7 +6,10 @@ from collections.abc import Iterable
 from tests.support.waiting import DEADLINE_S
 
 HUB = "10.77.0.1"
+SITE = "10.77.0.0/16"
 NOBODY = "02:00:00:00:00:00"
+PORTS = "9470-9473"  # of a node
+SINK, SINK_TABLE = "sink", 77  # a bridge without ports, and the routing table that leads there
 
 
 def address_of(number: int) -> str:
@@ -34,6 +37,7 @@ def plug(pid: int, address: str) -> None:
         "link set lo up",
         f"addr add {address}/16 dev eth0",
         "link set eth0 up",
+        f"link add {SINK} up arp off type bridge",
         f"route add default via {HUB}",
     )
 
@@ -48,8 +52,15 @@ def drop(pid: int | None, addresses: Iterable[str]) -> None:
     _ip(pid, *(f"neigh replace {address} {entry}" for address in addresses))
 
 
+def drop_connections(pid: int, *, incoming: bool) -> None:
+    """Blocks the connections between nodes in one direction, as a firewall does. The other direction works."""
+    port = "sport" if incoming else "dport"
+    route = f"route replace default dev {SINK} table {SINK_TABLE}"
+    _ip(pid, route, f"rule add iif lo to {SITE} ipproto tcp {port} {PORTS} table {SINK_TABLE}")
+
+
 def drop_nothing(pid: int | None) -> None:
-    _ip(pid, f"neigh flush dev {_device(pid)} nud permanent")
+    _ip(pid, f"neigh flush dev {_device(pid)} nud permanent", f"rule flush table {SINK_TABLE}")
 
 
 def _device(pid: int | None) -> str:

@@ -8,13 +8,13 @@ from pathlib import Path
 from tests.cluster.healing import probes, training
 from tests.cluster.healing.layout import KEPT
 from tests.cluster.healing.machines import PLACES
-from tests.cluster.healing.site import Site
+from tests.cluster.healing.training_site import TrainingSite
 
 RETRY_S = 0.5
 log = logging.getLogger(__name__)
 
 
-def await_mounts(site: Site) -> None:
+def await_mounts(site: TrainingSite) -> None:
     def are_live() -> bool:
         if not all(machine.has_mount() for machine in site.machines):
             return False
@@ -24,7 +24,7 @@ def await_mounts(site: Site) -> None:
     site.wait(are_live, "a live mount on each machine")
 
 
-def await_one_filesystem(site: Site) -> None:
+def await_one_filesystem(site: TrainingSite) -> None:
     """Waits until each machine reads a file that each has just written."""
     names = [f"from-{'abcde'[place]}" for place in PLACES]
 
@@ -42,7 +42,7 @@ def await_one_filesystem(site: Site) -> None:
     site.wait(is_one, "one filesystem on all machines")
 
 
-def await_training(site: Site) -> int:
+def await_training(site: TrainingSite) -> int:
     """Restarts the job, and waits until a new save is called durable. Returns the step from which it has resumed."""
     job, old_attempt = site.job, site.job.attempt
     job.kill("the round ends with a resume")
@@ -52,7 +52,7 @@ def await_training(site: Site) -> int:
     return resumed
 
 
-def check_bucket(site: Site) -> None:
+def check_bucket(site: TrainingSite) -> None:
     """Loads the save that the bucket's pointer names, and the last that was called durable, from the bucket alone."""
     promised, latest = site.promises.durable_step(), site.bucket.latest_step()
     for step in {promised, latest} - {0}:
@@ -69,14 +69,7 @@ def check_bucket(site: Site) -> None:
         assert is_whole, f"step {step} in the bucket is not one whole save: {loads}"
 
 
-def _is_kept(site: Site, step: int) -> bool:
+def _is_kept(site: TrainingSite, step: int) -> bool:
     """Returns whether the job cannot have pruned a step yet."""
     site.job.tick()
     return site.job.highest < step + KEPT
-
-
-def check_logs(site: Site) -> None:
-    for path in sorted(site.logs.glob("boot-*.log")):
-        _, found, rest = path.read_text(errors="replace").partition("Traceback (most recent call")
-        assert not found, f"a daemon has logged a traceback in {path}:\n{found}{rest[:3000]}"
-    site.bucket.check_proxy()

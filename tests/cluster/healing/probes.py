@@ -14,6 +14,7 @@ from tests.cluster.healing.machine import MOUNTPOINT
 
 _ = ls, run_status, status  # imported before the fork
 GREETINGS = Path(MOUNTPOINT, "greetings")
+TIERS = {"in_store": "durable", "survives_node": "replicated"}  # by their keys in a status
 
 
 def is_live() -> bool:

@@ -1,39 +1,19 @@
-"""The rounds of one seed. It prints a line for each fault and each healing; series.log has all events."""
+"""The rounds of one seed. It prints a line for each fault and each healing."""
 
 import dataclasses
 import logging
-import os
-import sys
 import time
-from pathlib import Path
-from typing import NoReturn
 
 from fs.safety_times import RENEW_S
 from tests.cluster.healing import oracle
 from tests.cluster.healing.bucket import Generation
 from tests.cluster.healing.faults import Fault, inflict
-from tests.cluster.healing.site import Site
+from tests.cluster.healing.training_site import TrainingSite
 
 log = logging.getLogger(__name__)
 
 
-def run_series(seed: int, rounds: range, logs: Path) -> NoReturn:
-    """Exits without waiting for any process: the kernel ends them all with this one."""
-    _start_logging(logs)
-    site, status = None, 1
-    try:
-        site = Site(seed, logs)
-        _play(site, seed, rounds)
-        status = 0
-    except Exception, KeyboardInterrupt:
-        log.exception("seed %d has failed", seed)
-        if site is not None:
-            site.keep_evidence()
-    finally:
-        os._exit(status)
-
-
-def _play(site: Site, seed: int, rounds: range) -> None:
+def play(site: TrainingSite, seed: int, rounds: range) -> None:
     log.info("five machines start at once")
     generation, is_whole = _await_healing(site, None), True
     for number in rounds:
@@ -56,7 +36,7 @@ def _play(site: Site, seed: int, rounds: range) -> None:
         is_whole = True
 
 
-def _await_healing(site: Site, before: Generation | None) -> Generation:
+def _await_healing(site: TrainingSite, before: Generation | None) -> Generation:
     began_s = time.monotonic()
     oracle.await_mounts(site)
     mounted_s = time.monotonic() - began_s
@@ -65,7 +45,7 @@ def _await_healing(site: Site, before: Generation | None) -> Generation:
     site.promises.heal()
     resumed = oracle.await_training(site)
     oracle.check_bucket(site)
-    oracle.check_logs(site)
+    site.check_logs()
     now = site.bucket.generation()
     log.info(
         "    generation %d, %s id; mounts after %.0f s, one filesystem after %.0f s; "
@@ -74,14 +54,3 @@ def _await_healing(site: Site, before: Generation | None) -> Generation:
         *(mounted_s, joined_s, resumed, time.monotonic() - began_s),
     )
     return now
-
-
-def _start_logging(logs: Path) -> None:
-    console, file = logging.StreamHandler(sys.stdout), logging.FileHandler(logs / "series.log")
-    console.setLevel(logging.INFO)
-    own = logging.getLogger(__package__)
-    own.setLevel(logging.DEBUG)
-    own.propagate = False
-    for handler in (console, file):
-        handler.setFormatter(logging.Formatter("%(asctime)s.%(msecs)03d %(message)s", "%H:%M:%S"))
-        own.addHandler(handler)

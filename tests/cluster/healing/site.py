@@ -1,4 +1,4 @@
-"""A bucket, five machines, the job and the watcher. One thread drives them all, whenever it waits."""
+"""A bucket and five machines. One thread drives them and their programs, whenever it waits."""
 
 import json
 import logging
@@ -14,11 +14,8 @@ from mount.system import isolated
 from tests.cluster.healing import network, probes, unit
 from tests.cluster.healing.bucket import Bucket
 from tests.cluster.healing.calls import Call
-from tests.cluster.healing.job import Job
 from tests.cluster.healing.machine import MOUNTPOINT, Machine
 from tests.cluster.healing.machines import Machines
-from tests.cluster.healing.promises import Promises
-from tests.cluster.healing.watcher import Watcher
 from tests.support.waiting import DEADLINE_S, wait_until
 
 HEALING_S = DEADLINE_S + 3 * CLAIM_S  # only ends a series that would hang
@@ -41,16 +38,11 @@ class Site:
         command = isolated.command("mount.cli.main", "mount", MOUNTPOINT, *options)
         env = {name: os.environ[name] for name in ("PATH", "HOME")} | self.bucket.env
         self.machines = Machines(self.scratch, logs, command, env)
-        self.promises = Promises()
-        self.job = Job(
-            self.machines, self.promises, self.scratch, logs, follows_pointer=seed % 2 == 0
-        )
-        self._watcher = Watcher(self.machines, self.job, self.promises, logs / "probes.log")
         self._owner: dict[str, Any] = {}
         self._look_s = 0.0
 
     def wait(self, condition: Callable[[], Any], what: str) -> Any:
-        return wait_until(lambda: self._tick() or condition(), what, TICK_S, limit_s=HEALING_S)
+        return wait_until(lambda: self.tick() or condition(), what, TICK_S, limit_s=HEALING_S)
 
     def sleep(self, seconds: float) -> None:
         end_s = time.monotonic() + seconds
@@ -68,6 +60,14 @@ class Site:
                 call.kill()
         return [call.value for call in calls]
 
+    def check_logs(self) -> None:
+        for path in sorted(self.logs.glob("boot-*.log")):
+            _, found, rest = path.read_text(errors="replace").partition(
+                "Traceback (most recent call"
+            )
+            assert not found, f"a daemon has logged a traceback in {path}:\n{found}{rest[:3000]}"
+        self.bucket.check_proxy()
+
     def keep_evidence(self) -> None:
         (self.logs / "bucket-keys.log").write_text("\n".join(self.bucket.keys()))
         (self.logs / "bucket-requests.log").write_text("\n".join(self.bucket.requests()))
@@ -79,9 +79,8 @@ class Site:
             status = json.dumps(call.value or call.error, indent=1)
             machine.log.with_suffix(".status.json").write_text(status)
 
-    def _tick(self) -> None:
-        self.job.tick()
-        self._watcher.tick()
+    def tick(self) -> None:
+        """Runs during each wait. A subclass looks after its programs here."""
         if time.monotonic() < self._look_s:
             return
         self._look_s = time.monotonic() + LOOK_S

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -13,10 +14,11 @@ GAVE_UP = "unit: no restart"
 
 
 def run_once(command: list[str]) -> int:
-    main_pid = os.posix_spawn(command[0], command, os.environ, setsid=True)
-    while (ended := os.wait())[0] != main_pid:
+    main = subprocess.Popen(command, start_new_session=True)
+    while (ended := os.wait())[0] != main.pid:
         pass
-    return os.waitstatus_to_exitcode(ended[1])
+    main.returncode = os.waitstatus_to_exitcode(ended[1])
+    return main.returncode
 
 
 def kill_leftovers() -> None:

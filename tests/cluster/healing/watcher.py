@@ -13,7 +13,6 @@ from tests.cluster.healing.machines import PLACES, Machines
 from tests.cluster.healing.promises import Promises
 
 PERIOD_S = 0.7
-TIERS = {"in_store": "durable", "survives_node": "replicated"}
 log = logging.getLogger(__name__)
 
 
@@ -39,7 +38,9 @@ class Watcher:
             self._questions[place] = Call(machine, self._output, probes.safety_of, str(RUN))
 
     def _note(self, place: int, run: dict) -> None:
-        steps = {tier: step_of(run[key]["path"]) for key, tier in TIERS.items() if run.get(key)}
+        steps = {
+            tier: step_of(run[key]["path"]) for key, tier in probes.TIERS.items() if run.get(key)
+        }
         log.debug("place %d calls safe: %s; %s", place, steps, run)
         for tier, step in steps.items():
             if step <= self._loadable[place]:

@@ -1,0 +1,1 @@
+"""Clients on five machines use one filesystem under seeded faults, and a checker judges their history."""
