@@ -341,6 +341,7 @@ class ClusterCatalog:
             if (hidden := self._hidden(place)) is not None:
                 await self._publish_open(self._open_files.observe(hidden))
         self._require_no_hidden(new_place)
+        self.reader.note_rename(old_place)
         return await self._take_names(
             lambda view: self._namespace.rename(view, old_place, new_place, flags, now_ns), op
         )

@@ -203,6 +203,20 @@ def test_directory_moved_by_another_node_can_be_moved_again(nodes: NodeMaker) ->
     assert sorted(os.listdir(two.path)) == ["x"]
 
 
+@pytest.mark.skipif(os.getuid() != 0, reason="needs the right to trace the caller")
+def test_a_listed_file_is_renamed_by_only_one_node(nodes: NodeMaker) -> None:
+    """After the listing, the kernel finds one inode under both names."""
+    one, two = nodes.add("a"), nodes.add("b")
+    for name in ("todo", "done"):
+        (one.path / name).mkdir()
+    for name in "xyz":
+        (one.path / "todo" / name).touch()
+        assert os.listdir(two.path / "todo") == [name]
+        (one.path / "todo" / name).rename(one.path / "done" / name)
+        with pytest.raises(FileNotFoundError):
+            (two.path / "todo" / name).rename(two.path / "done" / name)
+
+
 def test_working_directory_survives_a_move_by_another_node(nodes: NodeMaker) -> None:
     nodes.settings += "directory_cache_s = 0.0\n"
     one, two = nodes.add("a"), nodes.add("b")
