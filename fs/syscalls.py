@@ -32,6 +32,13 @@ _AT_EMPTY_PATH, _AT_STATX_DONT_SYNC, _STATX_BASIC_STATS = 0x1000, 0x4000, 0x7FF
 _STATX = struct.Struct("=16x3IH2x3Q8xqI20xqI4xqI12x2I112x")
 
 
+def exit_with_parent(parent_pid: int) -> None:
+    """Lets the kernel kill this process when its parent exits."""
+    libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent_pid:
+        raise SystemExit("the supervisor exited before this process started")
+
+
 def seqpacket_pair() -> tuple[socket.socket, socket.socket]:
     """Returns a socket pair that keeps messages whole; the first end does not block."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

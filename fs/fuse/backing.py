@@ -49,7 +49,7 @@ class BackingFiles:
     def probe(self, fd: int) -> bool:
         """Returns whether this process may register backing files (CAP_SYS_ADMIN in the initial user namespace)."""
         try:
-            self._close_id(self._register(fd))
+            self.close_id(self._register(fd))
         except OSError:
             return False
         return True
@@ -60,7 +60,7 @@ class BackingFiles:
         self._table.last_backing_id = backing_id
         return backing_id
 
-    def _close_id(self, backing_id: int) -> None:
+    def close_id(self, backing_id: int) -> None:
         with contextlib.suppress(FileNotFoundError):  # it is not registered
             fcntl.ioctl(self._device_fd, _BACKING_CLOSE, struct.pack("<I", backing_id))
 
@@ -116,7 +116,7 @@ class BackingFiles:
         """Closes the backing id and descriptor of an inode after its last release."""
         backing_id = self._table.backing_id(ino)
         if backing_id:
-            self._close_id(backing_id)
+            self.close_id(backing_id)
         fd = self._fds.pop(ino, None)
         if fd is not None:
             self.arena.reclaimer.close(fd, is_owed=True)
@@ -129,7 +129,7 @@ class BackingFiles:
         if self.passthrough:
             # the worker may have died after registering an id and before recording the id or the open
             for backing_id in {last_id, last_id + 1} - self._table.backing_ids() - {0}:
-                self._close_id(backing_id)
+                self.close_id(backing_id)
 
     # replies
 

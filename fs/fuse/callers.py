@@ -1,12 +1,10 @@
-"""Reads from /proc whether the thread that sent a request is creating a name, unmounts, or is being killed.
+"""Reads from /proc whether the thread that sent a request is creating a name, or unmounts.
 
 The kernel sends the same LOOKUP for stat(2) and for open(2) with O_CREAT. Only the arguments of the caller's system
 call differ. Reading them requires permission to trace the process, which root has. Without it the result is False.
 """
 
-import contextlib
 import os
-import signal
 import struct
 from collections.abc import Callable
 from typing import NamedTuple
@@ -14,11 +12,6 @@ from typing import NamedTuple
 from fs.fuse.exits import process_of
 
 PATH_BYTES, MAX_LINKS = 4096, 40
-# without a handler, these are ignored or stop the process
-_NOT_FATAL = sum(
-    1 << (signal.Signals[f"SIG{name}"] - 1)
-    for name in "CHLD CONT URG WINCH STOP TSTP TTIN TTOU".split()
-)
 
 
 class _Call(NamedTuple):
@@ -100,33 +93,6 @@ def _read_string(memory: int, address: int) -> bytes:
         at = address + len(text)
         text += os.pread(memory, PATH_BYTES - at % PATH_BYTES, at)
     return text.partition(b"\0")[0]
-
-
-def is_dying(pid: int) -> bool:
-    """Returns whether a pending signal will end a thread. The kernel does not turn each of them into SIGKILL."""
-    pending, handled = _signal_masks(pid)
-    return bool(pending & ~handled & ~_NOT_FATAL)
-
-
-def has_ctrl_c(pid: int) -> bool:
-    """Returns whether SIGINT waits for the end of a thread's system call."""
-    if not _signal_masks(pid)[0] & 1 << (signal.SIGINT - 1):
-        return False
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/syscall", "rb") as file:
-        return not file.read().startswith(b"-1")  # a page fault, whose failure would be SIGBUS
-    return True
-
-
-def _signal_masks(pid: int) -> tuple[int, int]:
-    """Returns the signals that a thread will take when its call returns, and those with a handler."""
-    try:
-        with open(f"/proc/{pid}/status", "rb") as file:
-            fields = dict(line.partition(b":")[::2] for line in file)
-        names = b"SigPnd", b"ShdPnd", b"SigBlk", b"SigIgn", b"SigCgt"
-        own, shared, blocked, ignored, handled = (int(fields[name], 16) for name in names)
-    except OSError, KeyError:
-        return 0, 0
-    return (own | shared) & ~blocked & ~ignored, handled
 
 
 def unmounts(pid: int, mountpoint: Callable[[], str]) -> bool:

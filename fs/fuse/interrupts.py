@@ -19,8 +19,8 @@ from dataclasses import dataclass
 import trio
 
 from fs.fuse import protocol
-from fs.fuse.callers import has_ctrl_c, is_dying
 from fs.fuse.exit_status import status_while_exiting
+from fs.fuse.pending_signals import has_ctrl_c, is_dying
 
 CHECK_S, SHORT_CHECK_S = 0.5, 0.01
 CTRL_C_S = 2.0  # a call that is only slow still succeeds: the handler may want to save

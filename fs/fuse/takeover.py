@@ -23,6 +23,7 @@ A `ThreadSlot` is the same for the request that a thread has read (fs.fuse.copy_
 Invariant: a write that was answered is never executed again. Another thread may have executed a later one since.
 """
 
+import contextlib
 import errno
 import mmap
 import os
@@ -362,20 +363,20 @@ def may_lose_write(directory: Path) -> bool:
     return REQUEST_HEADER_BYTES in sizes  # only its number is saved
 
 
-def abandon_requests(directory: Path) -> set[int]:
+def take_requests(directory: Path) -> list[bytes]:
     """Returns the requests that dead workers have read and not answered. Call it only while no worker runs.
 
-    The caller answers them with an error, so they are forgotten: a later worker must not execute them.
+    The caller answers them or saves them again, so they are forgotten: a later worker must not execute them.
     """
-    uniques = set()
+    requests = []
     for path in directory.glob("suspended.*"):
-        uniques.add(int(path.suffix[1:]))
+        requests.append(path.read_bytes())
         path.unlink()
     for slot in ThreadSlot.unanswered(directory):
-        uniques.add(slot.unique)
+        requests.append(bytes(slot.request))
         slot.mark_answered()
-    with open(directory / "session", "r+b") as session:
-        if last := unanswered_request(session.read(REQUEST_OFFSET + REQUEST_HEADER_BYTES)):
-            os.pwrite(session.fileno(), _U64.pack(last), ANSWERED_OFFSET)
-            uniques.add(last)
-    return uniques
+    with contextlib.suppress(FileNotFoundError), open(directory / "session", "r+b") as file:
+        if last := unanswered_request(session := file.read()):
+            os.pwrite(file.fileno(), _U64.pack(last), ANSWERED_OFFSET)
+            requests.append(session[REQUEST_OFFSET:])
+    return [request[: REQUEST_HEADER.unpack_from(request)[0]] for request in requests]

@@ -365,6 +365,21 @@ class Index:
         self._next_ino = self._ino_limit = first_ino
         self._reserve_numbers()
 
+    @property
+    def next_cookie(self) -> int:
+        """A cookie above those of all names that this index has had."""
+        return self._next_cookie
+
+    def begin_cookies(self, first_cookie: int) -> None:
+        """Assigns cookies from *first_cookie* on."""
+        self._next_cookie = max(self._next_cookie, first_cookie)
+        self._reserve_numbers()
+
+    def directories(self) -> list[tuple[int, bytes, int]]:
+        """Returns the node id of the parent, the name and the node id of each directory below the root."""
+        query = f"SELECT d.parent,d.name,d.ino FROM dentry d JOIN inode i ON i.ino=d.ino WHERE i.{IS_DIRECTORY}"
+        return [(self.node_ids.node(up), name, node) for up, name, node in self.db.execute(query)]
+
     def next_ino(self) -> int:
         """Returns an inode number that was never used. Call inside a transaction."""
         assert self._next_ino < self._ino_limit

@@ -299,13 +299,17 @@ def mount_node(
         try:
             with enrolment._replace(run=run).enrolled(given) as loaded:
                 loaded.check_complete()
+                cluster_id = enrolment.state.config().cluster_id
+                is_kept = (
+                    not run.is_live() and lifecycle.find_kept(mountpoint, run.name) is not None
+                )
                 if not set_aside and (
-                    text := rescue_other_cluster(run, enrolment.state.config().cluster_id)
+                    text := rescue_other_cluster(run, cluster_id, is_mounted=is_kept)
                 ):
                     say_warnings([text] if foreground else [])  # otherwise the status shows it
                 signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
                 # with a known cluster, the enrolment has claimed the store
-                takes_over = take_over and not enrolment.state.config().cluster_id
+                takes_over = take_over and not cluster_id
                 lane = start(
                     loaded,
                     set_aside=set_aside,

@@ -166,7 +166,7 @@ DESCRIPTIONS = {
         "ignore_job_limits": "use passthrough also for writers whose memory limit is unknown or tight",
         "first_save_fits": "passthrough for all ranks of a first save; one beyond the free memory fails with ENOSPC",
         "hang_timeout_s": "replace a worker that has not answered for this long; 0.1 to 86400",
-        "give_up_s": "fail requests with EIO after this long without a worker; 0.1 to 86400",
+        "give_up_s": "open files give EIO after this long without a worker; if you set it, all calls do; 0.1 to 86400",
         "stop_grace_s": (
             "after SIGTERM, except in a job: time for applications to stop; if you set it, also the limit for copying "
             "the remaining files; 0.1 to 86400"

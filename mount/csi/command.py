@@ -35,7 +35,7 @@ from mount.system.run_dir import RunDir, default_name
     type=Duration(),
     default="5m",
     show_default=True,
-    help="Without a daemon, file operations wait this long, and then fail with EIO.",
+    help="Without a daemon, calls on open files wait this long, and then fail with EIO. Other calls wait on.",
 )
 def csi(
     mountpoint: str, name: str | None, node: str | None, kubelet_dir: Path, limit_s: float

@@ -2,13 +2,14 @@
 
 Invariants:
 - The store keeps a device without a supervisor only while volumes use it. Otherwise the next daemon mounts anew.
-- It reads the device only while no supervisor has it, and only after the time limit. It then answers with EIO.
+- It reads the device only while no supervisor has it, and only after the time limit. Calls on open files then get EIO.
 - It exits only if a supervisor serves, no volume uses the device, or the time limit has passed. A supervisor hands
   over only to a store that has agreed. So one of them has the device, even if both are stopped at the same moment.
-- The thread of `run` never touches the mountpoint: no process may be there to answer.
+- The thread of `run` sends no request to the mount: no process may be there to answer.
 """
 
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -20,8 +21,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from mount.daemon.supervision.refusal import RequestRefusal
 from mount.daemon.supervision.store_link import MESSAGE_BYTES, STORE_SUFFIX
+from mount.daemon.supervision.waiting_room import WaitingRoom
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import SHARED_FORMAT
@@ -37,7 +38,7 @@ class NotServing(CkptfsError):
 
 
 class DeviceStore:
-    """The store for the mount *run* on *mountpoint*. Requests wait for a daemon for at most *limit_s*."""
+    """The store for the mount *run* on *mountpoint*. Open files wait for a daemon for at most *limit_s*."""
 
     def __init__(self, run: RunDir, mountpoint: str, limit_s: float) -> None:
         self._is_stopping = False
@@ -49,7 +50,7 @@ class DeviceStore:
         self._supervisor: socket.socket | None = None
         self._device_fd: int | None = None
         self._format = SHARED_FORMAT
-        self._refusal: RequestRefusal | None = None
+        self._waiting_room: WaitingRoom | None = None
         self._served_s = time.monotonic()
         self._changed = threading.Condition()  # guards the next two
         self._is_serving = False
@@ -147,7 +148,7 @@ class DeviceStore:
         is_kept = self._is_used()
         if kind == "take" and is_kept and self._device_fd is not None:
             self._set_serving(False)
-            self._end_refusal()
+            self._close_waiting_room()
             self._supervisor = link
             _send(link, {"kept": True}, self._device_fd)
         else:
@@ -165,17 +166,18 @@ class DeviceStore:
         """Without a supervisor: closes a device that no volume uses, and refuses requests after the time limit."""
         if self._device_fd is None or self._supervisor is not None:
             return
-        # A node whose cluster has lost the store sets its files aside, and no daemon can continue that mount.
         if not self._is_used() or self._run.mountpoint() != self._mountpoint:
             self._drop_device()
-        elif self._is_late and self._refusal is None and not self._run.is_live():
+        elif self._waiting_room is not None:
+            self._waiting_room.end_signalled()
+        elif self._is_late and not self._run.is_live():
             log.error("no daemon for %.0f s; read the log of the node's ckptfs pod", self._limit_s)
             if self._format != SHARED_FORMAT:
                 self._drop_device()  # this release cannot read the list of unanswered requests
                 return
-            self._refusal = RequestRefusal(self._device_fd, self._epoll, self._run.path)
+            mount = self._device_fd, self._epoll, self._run.path, self._mountpoint
             try:
-                self._refusal.begin()
+                self._waiting_room = WaitingRoom(*mount, errno.EIO)
             except OSError as error:
                 log.error("cannot refuse requests: %s; ending the mount", error)
                 self._drop_device()
@@ -184,17 +186,19 @@ class DeviceStore:
         assert self._device_fd is not None
         poll = select.poll()
         poll.register(self._device_fd, 0)
-        if poll.poll(0) or (self._refusal is not None and not self._refusal.answer_requests()):
+        if poll.poll(0) or (
+            self._waiting_room is not None and not self._waiting_room.read_requests()
+        ):
             self._drop_device()  # the mount has ended
 
-    def _end_refusal(self) -> None:
-        if self._refusal is not None:
-            self._refusal.end()
-        self._refusal = None
+    def _close_waiting_room(self) -> None:
+        if self._waiting_room is not None:
+            self._waiting_room.close()
+        self._waiting_room = None
 
     def _drop_device(self) -> None:
         self._set_serving(False)
-        self._end_refusal()
+        self._close_waiting_room()
         if self._device_fd is not None:
             self._epoll.unregister(self._device_fd)
             os.close(self._device_fd)

@@ -7,13 +7,14 @@
 Invariants:
 - The mount survives the death of a worker, because the supervisor keeps the device open. The next worker answers the
   requests that are still open (fs.fuse.session), so applications see no error.
-- A worker whose event loop hangs is killed. If no worker starts for some time, requests fail with EIO instead of
-  hanging forever.
+- A worker whose event loop hangs is killed. If no worker starts for some time, calls on open files fail with EIO, and
+  the others wait (mount.daemon.supervision.waiting_room).
 - With `ckptfs csi`, the mount survives the supervisor too (mount.daemon.supervision.store_link). So does that of a
   job (mount.daemon.supervision.standby).
 - A job's supervisor obeys no signal of the scheduler, and gives a worker any time to start.
 - The port for other nodes stays open between two workers, so a refused connection shows that the mount has ended.
-- If the node's cluster has lost its store, the mount dies, and is made again (mount.cli.remount).
+- If the node's cluster has lost its store, the mount stays, and calls wait until the node has joined the next one
+  (mount.cli.rejoin).
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
 - On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
   until the successor serves, and takes over if the successor fails.
@@ -23,6 +24,7 @@ crash.
 """
 
 import contextlib
+import errno
 import json
 import logging
 import math
@@ -30,7 +32,6 @@ import os
 import resource
 import select
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -40,7 +41,7 @@ from fs.errors import STORE_LOST
 from fs.fuse.takeover import may_lose_write
 from fs.syscalls import libc
 from mount.daemon.supervision.agent_process import AgentProcess
-from mount.daemon.supervision.refusal import RequestRefusal
+from mount.daemon.supervision.rejoin_process import RejoinProcess
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
 from mount.daemon.supervision.signals import (
@@ -54,6 +55,7 @@ from mount.daemon.supervision.standby import StandbySupervisor, await_takeover
 from mount.daemon.supervision.start_report import StartReport
 from mount.daemon.supervision.store_link import StoreLink
 from mount.daemon.supervision.systemd import Notifier
+from mount.daemon.supervision.waiting_room import WaitingRoom
 from mount.daemon.supervision.worker_pool import WorkerPool
 from mount.daemon.supervision.worker_process import Worker
 from mount.monitoring import log_format
@@ -104,11 +106,13 @@ class Supervisor:
         self.device_fd = -1
         self.device_number = ""  # of the filesystem
         self.port_fd: int | None = None
-        self.refusal: RequestRefusal | None = None  # while there has been no worker for a long time
+        self.waiting_room: WaitingRoom | None = None  # while no worker reads the device
+        self.rejoin: RejoinProcess | None = None
+        self.loss = ""  # why the node has left its cluster, until a worker serves the next one
+        self.problem = ""  # why commands get no answer
         self.lane = ""
         self.mounted = False  # and answering requests
         self.is_state_saved = True
-        self.is_abandoned = False
         self.worker_deaths = 0
         self.failures = 0  # since a worker last served
         self.retry_at_s: float | None = None
@@ -258,6 +262,7 @@ class Supervisor:
             "worker_restarts": self.worker_deaths,
             "ended_restarts": self.restarts.ended,
             "restart_error": self.restarts.error,
+            "problem": self.problem,
         }
         try:
             small_files.replace_text(self.run_dir / "state.json", json.dumps(state))
@@ -277,7 +282,7 @@ class Supervisor:
                     if events & (select.EPOLLERR | select.EPOLLHUP):
                         if not self._begin_last_drain(is_unmounted=True):
                             return self._finish()
-                    elif self.refusal is not None and not self.refusal.answer_requests():
+                    elif self.waiting_room is not None and not self.waiting_room.read_requests():
                         return self._finish()
                 elif fd == self.signals.fd:
                     self._handle_signals(self.signals.read())
@@ -306,9 +311,11 @@ class Supervisor:
                 self.pool.kill_all()
                 return 1
             self.agent.tick(now_s)
-            if self.agent.loss:
-                return self._abandon()
             has_ended = self.shutdown.is_detached or self.shutdown.is_in_last_drain
+            if self.agent.loss and (has_ended or self.shutdown.is_draining or not self.mounted):
+                return self._end_without_store()
+            if self.agent.loss:
+                self._leave_cluster()
             if self.mounted and not (has_ended or self.shutdown.is_handed_over):
                 self.store.give(self.device_fd)
             goes_on = self.shutdown.tick(now_s, self.pool.active, self.config["stop_grace_s"])
@@ -356,6 +363,9 @@ class Supervisor:
             self.last_pong_s = time.monotonic()
         elif kind == "opened":
             self._keep_port(message)
+            if self.waiting_room is not None:
+                self._close_waiting_room()
+                worker.send({"type": "serve"}, self.device_fd)
         elif kind == "standby":
             worker.set_ready(message["pid"])
             if worker is self.pool.standby:
@@ -378,6 +388,9 @@ class Supervisor:
         self.lane = message["lane"]
         self.start_deadline_s = self.dead_since_s = None
         self.failures = 0
+        if self.loss:
+            log.warning("this node has joined the cluster that has the store now; calls go on")
+        self.loss = self.problem = ""
         self.last_pong_s = time.monotonic()
         if not self.mounted:
             if self.config["require_passthrough"] and self.lane == "plain":
@@ -441,19 +454,24 @@ class Supervisor:
             self.retry_at_s = now_s + RETRY_DELAYS_S[-1]
             return
         self.retry_at_s = None
-        if self.refusal is not None:
-            self.refusal.end()
-            self.refusal = None
-        self.start_deadline_s = self._deadline_s(TAKEOVER_TIMEOUT_S)
+        self.start_deadline_s = self._deadline_s(
+            START_TIMEOUT_S if self.loss else TAKEOVER_TIMEOUT_S
+        )
         self._open(worker, fresh=False)
-        worker.send({"type": "serve"}, self.device_fd)
+        if self.waiting_room is None:  # otherwise when the worker has opened the database
+            worker.send({"type": "serve"}, self.device_fd)
 
     def _tick(self, now_s: float) -> None:
         self.pool.reap_orphans()
         if not self.is_state_saved:
             self._save_state()
         worker = self.pool.active
-        if worker is None:
+        if self.rejoin is not None:
+            if (settings := self.rejoin.tick(now_s)) is not None:
+                self.rejoin, self.restarts.config = None, settings
+                self.agent.begin_again(settings, now_s)
+                self._take_over(now_s)
+        elif worker is None:
             if self.retry_at_s is not None and now_s >= self.retry_at_s:
                 self._take_over(now_s)
         elif self.start_deadline_s is not None:
@@ -462,9 +480,39 @@ class Supervisor:
                 worker.kill()
         else:
             self._check_alive(worker, now_s)
-        if self.refusal is None and self._dead_s(now_s) > self.config["give_up_s"]:
-            self.refusal = RequestRefusal(self.device_fd, self.epoll, self.run_dir)
-            self.refusal.begin()
+        self._tend_waiting_room(now_s)
+
+    def _tend_waiting_room(self, now_s: float) -> None:
+        """Lets calls wait there if no worker will answer soon, and tells commands and the log why."""
+        is_late = self._dead_s(now_s) > self.config["give_up_s"]
+        if self.waiting_room is None and self.pool.active is None and (self.loss or is_late):
+            self.waiting_room = WaitingRoom(
+                self.device_fd,
+                self.epoll,
+                self.run_dir,
+                self.target,
+                errno.ESTALE if self.loss else errno.EIO,
+                fails_all=not self.loss and self._is_given("give_up_s"),
+            )
+        if self.waiting_room is not None:
+            self.waiting_room.end_signalled()
+            self._note_problem(self.waiting_room.describe())
+
+    def _note_problem(self, calls: str) -> None:
+        why = f"cannot start a worker; see {self.run_dir / 'log'}"
+        if self.loss:
+            reason = self.rejoin and self.rejoin.reason
+            why = f"{self.loss}; {reason or 'this node joins the cluster that has the store now'}"
+        if (problem := f"{calls}: {why}") != self.problem:
+            log.error("%s", problem)
+            self.problem = problem
+            self.systemd.notify(f"STATUS={problem}")
+            self._save_state()
+
+    def _close_waiting_room(self) -> None:
+        if self.waiting_room is not None:
+            self.waiting_room.close()
+        self.waiting_room = None
 
     def _dead_s(self, now_s: float) -> float:
         """Returns for how long no worker could start; 0 while one runs."""
@@ -496,6 +544,9 @@ class Supervisor:
     # restarts on request
 
     def _begin_restart(self) -> None:
+        if self.loss:
+            self._end_restart(self.problem)
+            return
         self.restarts.begin()
         self.pool.replace_successor()
         if self.pool.successor is None:
@@ -526,7 +577,8 @@ class Supervisor:
             worker, grace_s = self.pool.active, self.config["stop_grace_s"]
             if is_second:
                 self.shutdown.limit_uploads(worker, 0.0)
-            if is_second or not (self.mounted and (self._has_copies() or self.store.is_needed)):
+            may_drain = self.mounted and not self.loss
+            if is_second or not (may_drain and (self._has_copies() or self.store.is_needed)):
                 self.shutdown.detach(grace_s)
             elif not self.shutdown.is_draining:
                 self.shutdown.begin_drain(worker, grace_s, is_given=self._is_given("stop_grace_s"))
@@ -542,24 +594,32 @@ class Supervisor:
         """Returns whether files are copied elsewhere, which a worker should complete before it stops."""
         return bool(self.config["cluster"] or self.config["durable"])
 
-    def _abandon(self) -> int:
-        """Ends the mount of a cluster that has lost its store. It stays dead, so that no job saves below it."""
-        log.error("%s; calls fail until this node has mounted again", self.agent.loss)
+    def _leave_cluster(self) -> None:
+        """Ends the workers of a cluster that has lost its store, and begins to look for the next one."""
+        self.loss, self.agent.loss = self.agent.loss, ""
+        self._note_problem("calls wait")  # first, so that no command asks the next cluster instead
+        self.pool.kill_all()
+        if self.restarts.is_running:
+            self._end_restart(self.problem)
+        self._keep_port({})
+        self.rejoin, self.retry_at_s = RejoinProcess(self.name), None
+        self._save_state()
+        self._tick(time.monotonic())
+
+    def _end_without_store(self) -> int:
+        """Ends a mount that is starting or stopping, and whose cluster has lost its store."""
         self.start_report.fail(self.agent.loss, STORE_LOST)
         self.pool.kill_all()
-        is_ending = self.shutdown.is_draining or self.shutdown.is_in_last_drain
-        if is_ending or self.shutdown.is_detached or not self.mounted:
-            self.mounted = self.mounted or is_ending  # its files stay for the next mount
-            self.pool.active = None
-            return self._finish()
-        for name in ("control.sock", "state.json"):
-            (self.run_dir / name).unlink(missing_ok=True)
-        os.close(self.device_fd)
-        self.is_abandoned = True
-        return 1
+        # its files stay for the next mount
+        self.mounted |= self.shutdown.is_draining or self.shutdown.is_in_last_drain
+        return self._finish()
 
     def _finish(self) -> int:
         self.standby.stop()
+        if self.rejoin is not None:
+            self.rejoin.stop()
+        if self.shutdown.is_handed_over:
+            self._close_waiting_room()
         is_leaving = self._has_copies() and not self.shutdown.is_handed_over
         if self.pool.active is not None and self.pool.active.serving and is_leaving:
             self.pool.active.leave(LEAVE_TIMEOUT_S)
@@ -595,10 +655,7 @@ def main() -> int:
         await_takeover(settings["inherited"])
     supervisor = Supervisor(settings)
     try:
-        status = supervisor.run()
-        if supervisor.is_abandoned and not settings["foreground"]:  # otherwise systemd restarts it
-            subprocess.Popen(settings["remount_argv"], stdin=subprocess.DEVNULL)
-        return status
+        return supervisor.run()
     except Exception:
         if supervisor.standby.is_running:
             log.exception("supervisor crashed")

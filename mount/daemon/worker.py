@@ -8,7 +8,6 @@ Invariants:
 """
 
 import contextlib
-import ctypes
 import functools
 import gc
 import json
@@ -31,13 +30,14 @@ import trio
 
 from fs.errors import CkptfsError, CodedError, FsError, IndexDamaged
 from fs.fuse.first_looks import FirstLooks
+from fs.fuse.kernel_state import KernelState
 from fs.fuse.lone_operations import LoneOps
 from fs.fuse.operations import FuseOps
 from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
-from fs.syscalls import PR_SET_PDEATHSIG
+from fs.syscalls import exit_with_parent
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Change, Op
 from fs.writers.recording import RecordingVfs
@@ -50,7 +50,9 @@ from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
 from mount.node.reports.unowned import log_unowned
 from mount.node.store import root_like_store
+from mount.system.shared_state import KERNEL_FILE
 from mount.upgrade.takeover import record_formats, require_same_formats
+from replicator.cluster.names.kept_directories import keep_node_ids
 
 log = logging.getLogger("ckptfs.worker")
 
@@ -61,12 +63,6 @@ GC_PERIOD_S, GC_LONG_PERIOD_S = 10.0, 3600.0
 MANY_CHANGES = 5000  # a full collection then takes more than 10 ms
 SET_ROOT_TIMEOUT_S = 10.0
 MAX_WAITING = 4096  # concurrent requests that wait for other nodes or the store, such as fsync
-
-
-def _exit_with_supervisor(supervisor_pid: int) -> None:
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != supervisor_pid:
-        sys.exit("the supervisor exited before its worker started")
 
 
 class SupervisorLink:
@@ -121,7 +117,7 @@ class SupervisorLink:
         self._socket = socket.socket(fileno=link_fd)
         while os.getppid() == child_pid:
             time.sleep(0.001)
-        _exit_with_supervisor(self._supervisor_pid)
+        exit_with_parent(self._supervisor_pid)
         self.report_standby()
 
     async def serve(self, node: Node, last_drain: LastDrain) -> None:
@@ -155,6 +151,7 @@ async def _serve(
     link: SupervisorLink,
     control: socket.socket,
     last_drain: LastDrain,
+    earlier: KernelState | None,
 ) -> None:
     vfs, resources = node.vfs, node.core.resources
     run_dir = Path(arguments["run_dir"])
@@ -170,6 +167,10 @@ async def _serve(
             os._exit(1)
         if resources.fresh and node.cluster is not None:
             await _set_root(node, arguments["root"])
+        if earlier is not None:
+            names = node.require_cluster().names.metadata
+            await keep_node_ids(names, earlier.directories, resources.on_progress)
+            earlier.taken_over().save(run_dir / KERNEL_FILE)
         if resources.fresh and arguments.get("foreground"):  # otherwise `ckptfs mount` prints it
             nursery.start_soon(log_unowned, node)
         nursery.start_soon(ControlServer(node).serve, control)
@@ -251,7 +252,7 @@ def _prepare_formats(arguments: dict[str, Any], on_progress: Callable[[], None])
 def main() -> None:
     """Runs the worker. The first argument contains its arguments as JSON."""
     arguments = json.loads(sys.argv[1])
-    _exit_with_supervisor(arguments["supervisor_pid"])
+    exit_with_parent(arguments["supervisor_pid"])
     log_format.configure(arguments["settings"], "worker")
     # systemd signals the whole group, and Ctrl-C too: only the supervisor reacts
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -270,12 +271,17 @@ def main() -> None:
     fault("start")
     try:
         table = OpenTable(Path(arguments["run_dir"], "index"), fresh=message["fresh"])
+        earlier = KernelState.read(Path(arguments["run_dir"], KERNEL_FILE))
         on_progress = functools.partial(link.send, type="opening")
-        if message["fresh"]:
+        # the mount has stayed, but its arena has never served it
+        is_new_arena = earlier is not None and not table.init_request
+        if fresh := message["fresh"] or is_new_arena:
             _prepare_formats(arguments, on_progress)
         resources, access = open_resources(
-            arguments, fault, fresh=message["fresh"], on_progress=on_progress, port=port
+            arguments, fault, fresh=fresh, on_progress=on_progress, port=port
         )
+        if earlier is not None and is_new_arena:
+            earlier.continue_in(table, resources.index)
         node = build_worker(resources, access)
         node.recover(table.opens())
     except IndexDamaged as error:
@@ -289,7 +295,7 @@ def main() -> None:
     link.send(*([] if access is None else [access.listening.fileno()]), type="opened")
     _, (device_fd,) = link.wait_for("serve")
     cache = None if node.cache is None else node.cache.manager
-    session = node.core.kernel.connect(device_fd, table, cache, node.locks)
+    session = node.core.kernel.connect(device_fd, table, cache, node.locks, earlier)
     pyfuse3.trio = trio_for_pyfuse3(session)  # type: ignore[attr-defined]
     looks = FirstLooks(node.core.kernel.calls, node.core.paths, node.keeping.look)
     core, recording = node.core, None
@@ -321,6 +327,6 @@ def main() -> None:
         )
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
-        trio.run(_serve, node, session, arguments, link, control, last_drain)
+        trio.run(_serve, node, session, arguments, link, control, last_drain, earlier)
     finally:
         pyfuse3.close(unmount=False)

@@ -25,12 +25,13 @@ ERRORS = (CkptfsError, OSError, sqlite3.Error)
 
 
 @contextlib.contextmanager
-def opened(run: RunDir, *, as_copy: bool = False) -> Iterator[Index]:
-    """*as_copy*: for a reader. SQLite opens no file on a full filesystem."""
-    if (lock_fd := run.lock()) is None:
-        raise MountBusy(f"{run.name}: in use")
+def opened(run: RunDir, *, as_copy: bool = False, locks: bool = True) -> Iterator[Index]:
+    """*as_copy*: for a reader. SQLite opens no file on a full filesystem. *locks*: False for the supervisor's child."""
     with contextlib.ExitStack() as stack:
-        stack.callback(os.close, lock_fd)
+        if locks:
+            if (lock_fd := run.lock()) is None:
+                raise MountBusy(f"{run.name}: in use")
+            stack.callback(os.close, lock_fd)
         path = run.index / "index.sqlite"
         if as_copy and presence.exists(path):
             with contextlib.suppress(OSError):

@@ -60,6 +60,8 @@ def ask_worker[AnswerT: Answer](
         if timeout_s is not None:
             left_s = max(0.0, timeout_s - (time.monotonic() - began_s))
             request = msgspec.structs.replace(request, timeout_s=left_s)
+        if (problem := run.problem()) and not run.is_of_job():
+            raise CkptfsError(f"{run.mountpoint()}: {problem}")
         try:
             return client.ask(run.control, request, None if is_patient else silence_s, on_notice)
         except client.ConnectionLost:

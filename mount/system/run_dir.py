@@ -67,10 +67,11 @@ class SupervisorState(msgspec.Struct):
     worker_restarts: int
 
 
-class _Device(msgspec.Struct):
+class _Details(msgspec.Struct):
     """A further part of state.json."""
 
     device: str
+    problem: str = ""
 
 
 def base_dir(uid: int | None = None) -> Path:
@@ -237,6 +238,13 @@ class RunDir:
             )
         except OSError, msgspec.DecodeError:
             return None
+
+    def problem(self) -> str:
+        """Returns why the running supervisor has no worker that could answer, or ""."""
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            state = msgspec.json.decode((self.path / "state.json").read_bytes(), type=_Details)
+            return state.problem if state.problem and self.is_live() else ""
+        return ""
 
     def supervisor_pid(self) -> int:
         """Returns the supervisor's pid in this pid namespace, which state.json may not have. Raises CkptfsError."""
@@ -468,7 +476,7 @@ def _serves(run: RunDir, owner: int, device: str) -> bool:
         paths = run.path.parent, run.path
         if not any(all(_is_directory_of(uid, path) for path in paths) for uid in uids):
             return False
-        state = msgspec.json.decode((run.path / "state.json").read_bytes(), type=_Device)
+        state = msgspec.json.decode((run.path / "state.json").read_bytes(), type=_Details)
         return state.device == device and run.is_live()
     except OSError, msgspec.DecodeError:
         return False

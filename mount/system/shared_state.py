@@ -8,6 +8,7 @@ SHARED_FORMAT_WITH_LOCKS = 2
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
 AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
+KERNEL_FILE = "kernel-state"  # of a mount that has joined another cluster (fs.fuse.kernel_state)
 BOARD_FILE = "board"  # of a job's node: "SESSION PLACE" of the board that admits nodes
 RESCUE_FILE = "rescued"  # of an arena that was set aside: a warning about its unsaved files
 OWNERS_FILE = "owners"  # of a job's node: the owners of the store for which its arena counts

@@ -42,6 +42,8 @@ def require_same_formats(run_dir: Path, *, in_cluster: bool) -> None:
     with contextlib.suppress(FileNotFoundError, ValueError):
         used |= json.loads((run_dir / FORMATS_FILE).read_bytes())
     used["index"] = read_version(run_dir / "index/index.sqlite")
+    if used["index"] is None:
+        return  # the mount has got a new arena
     if in_cluster and used["shared state"] == SHARED_FORMAT_WITH_LOCKS:
         used["shared state"] = SHARED_FORMAT  # this worker serves both
     for name, own in _own_formats(in_cluster).items():

@@ -2,7 +2,8 @@
 
 Invariants:
 - Inode numbers are unique in a cluster: each new arena gets a unique number, which forms the upper bits of the inode
-  numbers that it assigns.
+  numbers that it assigns. The lower bits begin at random, because a mount can outlive its cluster, and the kernel then
+  has node ids of both.
 - An arena belongs to one node of one cluster. Its inode numbers mean other files anywhere else.
 - No two live nodes have the same name.
 - No node joins while one of a release before 0.7.0 is alive.
@@ -40,6 +41,7 @@ from replicator.cluster.schema import (
 )
 
 NUMBER_BITS = 40  # lower bits of an inode number, assigned by one arena
+START_MASK = (1 << NUMBER_BITS - 1) - (1 << 16)  # of these, for the first number of an arena
 MAX_ARENAS = 1 << ARENA_BITS
 ATTEMPTS = 100
 SPARE_NUMBERS = 1000  # of arenas that joined shortly before etcd lost its data
@@ -93,7 +95,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
     identity = Identity(me.cluster, cluster.cluster_id, me.node, incarnation, number)
     with index.transaction():
         state.set_identity(identity)
-    index.begin_numbers(number << NUMBER_BITS)
+    index.begin_numbers(number << NUMBER_BITS | int(incarnation, 16) & START_MASK)
     return identity
 
 

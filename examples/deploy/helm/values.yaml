@@ -32,7 +32,7 @@ holdSeconds: 1800
 # A daemon that stops has this long to copy files that exist only on its node. When the machine shuts down, the
 # kubelet's own limit applies too (docs/kubernetes.md).
 stopGraceSeconds: 240
-# While a node has no daemon, file operations wait this long, and then fail with EIO.
+# While a node has no daemon, calls on open files wait this long, and then fail with EIO. Other calls wait on.
 giveUpSeconds: 300
 # RollingUpdate, or OnDelete if pods use the mount through a hostPath: they get errors when the daemon is replaced.
 updateStrategy: RollingUpdate

@@ -74,6 +74,12 @@ class AgentProcess:
             except OSError as error:
                 log.error("cannot start the agent that runs etcd: %s; trying again", error)
 
+    def begin_again(self, config: dict[str, Any], now_s: float) -> None:
+        """Starts the agent for the next cluster, with the user's settings *config*."""
+        self._settings = self._settings | {"worker": {"settings": config}}
+        self.is_wanted, self._start_after_s = True, now_s
+        self.tick(now_s)
+
     def stop(self) -> None:
         """Lets it leave etcd, and waits for its exit."""
         if self._agent is not None:

@@ -118,6 +118,7 @@ class WorkerPool:
         for worker in (self.active, self.standby, self.successor, self._fallback):
             if worker is not None:
                 self.drop(worker)
+        self.active = self.standby = self.successor = self._fallback = None
 
 
 def _bind(path: Path) -> socket.socket:

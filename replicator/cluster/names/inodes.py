@@ -592,6 +592,14 @@ class Inodes(ChangeRecorder):
             self.index.set_parent(node, self.node(place[0]))
         return node
 
+    def renumber_directory(self, place: Place, attr: Attr, node: int) -> None:
+        """Gives the directory at *place* a node id that no other inode has. The present one stays valid."""
+        if node != attr.ino:
+            with self.transaction(1):
+                self._node_ids.replace(self.ino(attr.ino), node)
+                self.index.insert_inode(attr._replace(ino=node), self.node(place[0]), None)
+                self.index.point_dentry(*place, node)
+
     def describe(self, key: bytes, value: int | None) -> None:
         """Applies the mtime of a directory (key `time`) or the number of its subdirectories (keys `sub`)."""
         attr = self.index.attr(self.node(ino_of(key)))

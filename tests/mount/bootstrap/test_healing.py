@@ -132,7 +132,7 @@ def test_a_node_that_has_lost_the_store_joins_the_new_cluster(site):
         )
         with pytest.raises(OSError) as raised:
             os.fsync(file.fileno())
-        assert raised.value.errno == errno.ENOTCONN
+        assert raised.value.errno == errno.ESTALE
         with pytest.raises(OSError):
             file.close()
     wait_for_text(a, "stored", "durable")

@@ -237,8 +237,32 @@ def test_a_node_with_its_own_etcd_continues_its_mount(node: Node) -> None:
 
 
 @pytest.mark.mount
+def test_a_volume_outlives_the_cluster_of_its_daemon(node: Node) -> None:
+    need_command("etcd")
+    store, other = node.mount.base / "store", Mount.prepare()
+    store.mkdir()
+    options = ("--durable", str(store), "--cluster", "auto", "--listen", "127.0.0.1", "--port", "0")
+    own = (*options, "--state-dir", str(node.mount.base / "state"))
+    node.start_plugin()
+    node.start_daemon(*own)
+    volume = node.publish("volume", directory="run")
+    (volume / "model").write_text("old")
+    node.daemon.terminate()
+    assert node.daemon.wait(DEADLINE_S) == 0
+    try:
+        options += ("--state-dir", str(other.base / "run.state"), "--metrics", "", "--node", "b")
+        other.cli("mount", str(other.path), "--name", other.name, "--take-over", *options)
+        (other.path / "team/run/model").write_text("new")
+        node.start_daemon(*own)
+        assert (volume / "model").read_text() == "new"
+    finally:
+        other.abort()
+        other.close()
+
+
+@pytest.mark.mount
 def test_a_mount_whose_files_were_set_aside_ends(node: Node) -> None:
-    """That happens when its cluster has lost the store. The next daemon must not wait for the old mount."""
+    """The next daemon must not wait for the old mount."""
     node.start_plugin()
     node.start_daemon()
     volume = node.publish("volume")
@@ -303,16 +327,18 @@ def test_volumes_wait_and_are_limited(node: Node) -> None:
 
 @pytest.mark.long
 @pytest.mark.mount
-def test_calls_fail_until_a_suitable_daemon_starts(node: Node) -> None:
+def test_open_files_fail_until_a_suitable_daemon_starts(node: Node) -> None:
     node.mount.env["CKPTFS_STOP_GRACE_S"] = "2"
     node.start_plugin("--give-up", "2s")
     node.start_daemon()
     volume = node.publish("volume")
     (volume / "model").write_text("weights")
+    file = open(volume / "model", "ab")  # noqa: SIM115
     node.daemon.kill()
     node.daemon.wait(DEADLINE_S)
+    lookup = node.spawn("test", "-f", volume / "model")
     with pytest.raises(OSError) as caught:
-        (volume / "new").write_text("x")
+        file.close()
     assert caught.value.errno == errno.EIO
 
     formats = node.mount.run_dir / node.mount.name / "index/formats.json"
@@ -322,6 +348,7 @@ def test_calls_fail_until_a_suitable_daemon_starts(node: Node) -> None:
     assert node.logged("cannot continue: the mount uses shared state format 99")
     formats.write_text(recorded)
     node.start_daemon("--read-only")
+    assert lookup.wait(DEADLINE_S) == 0
     assert node.logged("the change of read_only waits for a new mount")
     assert (volume / "model").read_text() == "weights"
     (volume / "new").write_text("x")

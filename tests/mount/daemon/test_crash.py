@@ -334,6 +334,24 @@ def test_eio_while_no_worker_starts(make_mount: Callable[..., Mount], tmp_path: 
     assert (mount.path / "held").read_bytes() == b"bytes still move"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("env", [{}, {"CKPTFS_NO_RESEND": "1"}], ids=["resend", "no resend"])
+def test_lookups_wait_while_no_worker_starts(make_mount, env) -> None:
+    mount = make_mount(env=FAULTS | env)
+    (mount.path / "run").mkdir()
+    file = open(mount.path / "run/latest", "wb")  # noqa: SIM115
+    mount.fault_file.write_text("always start")
+    mount.kill_worker()
+    listing = subprocess.Popen(["ls", mount.path / "run"], stdout=subprocess.PIPE)
+    with pytest.raises(OSError) as failed:
+        file.close()  # after 30 s
+    assert failed.value.errno == errno.EIO
+    wait_until(lambda: f"(pid {listing.pid})" in mount.state()["problem"], "its name")
+    assert "cannot start a worker" in mount.status()["error"]
+    mount.fault_file.unlink()
+    assert listing.communicate(timeout=DEADLINE_S)[0] == b"latest\n"
+
+
 @pytest.fixture
 def process_limit() -> Iterator[Path]:
     """An empty cgroup whose pids.max can be set."""
