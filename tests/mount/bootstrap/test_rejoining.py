@@ -86,7 +86,11 @@ def start_run(site, **env):  # noqa: F811
     return old
 
 
-@pytest.mark.parametrize("env", [{}, {"CKPTFS_NO_RESEND": "1"}], ids=["resend", "no resend"])
+@pytest.mark.parametrize(
+    "env",
+    [{}, pytest.param({"CKPTFS_NO_RESEND": "1"}, marks=pytest.mark.long)],
+    ids=["resend", "no resend"],
+)
 def test_calls_wait_until_the_node_has_joined(site, program, env):  # noqa: F811
     a = start_run(site, **env)
     run, mounted = a.path / "run", mounts.info_at(str(a.path))
@@ -122,6 +126,7 @@ def test_calls_wait_until_the_node_has_joined(site, program, env):  # noqa: F811
     assert sorted(os.listdir(b.path / "run")) == ["latest", "notes", "step_2"]
 
 
+@pytest.mark.long
 def test_a_directory_outlasts_two_clusters(site, program):  # noqa: F811
     a = start_run(site)
     inside = program(a.path / "run/step_1")
@@ -132,6 +137,7 @@ def test_a_directory_outlasts_two_clusters(site, program):  # noqa: F811
         new.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["umount", "signal"])
 def test_a_node_that_waits_can_be_stopped(site, how):  # noqa: F811
     a = start_run(site)

@@ -236,6 +236,7 @@ def test_a_node_with_its_own_etcd_continues_its_mount(node: Node) -> None:
     assert (volume / "model").read_text() == "weights"
 
 
+@pytest.mark.long
 @pytest.mark.mount
 def test_a_volume_outlives_the_cluster_of_its_daemon(node: Node) -> None:
     need_command("etcd")

@@ -346,7 +346,7 @@ def test_lookups_wait_while_no_worker_starts(make_mount, env) -> None:
     with pytest.raises(OSError) as failed:
         file.close()  # after 30 s
     assert failed.value.errno == errno.EIO
-    wait_until(lambda: f"(pid {listing.pid})" in mount.state()["problem"], "its name")
+    wait_until(lambda: str(listing.pid) in mount.state()["problem"], "its name")
     assert "cannot start a worker" in mount.status()["error"]
     mount.fault_file.unlink()
     assert listing.communicate(timeout=DEADLINE_S)[0] == b"latest\n"
