@@ -11,6 +11,7 @@ import errno
 import os
 import select
 import stat
+import struct
 import time
 from pathlib import Path
 
@@ -23,6 +24,15 @@ from fs.types import ROOT_INO
 _FAILING = {protocol.FLUSH, protocol.FSYNC, protocol.STATFS, protocol.NOT_SAVED}
 _FAILING |= protocol.LOCAL | protocol.LOCKS
 _WITHOUT_CALLER = protocol.RELEASE, protocol.RELEASEDIR
+
+
+def _getattr_reply(unique: int, status: os.stat_result) -> bytes:
+    """Builds a reply to GETATTR that the kernel does not cache."""
+    times = int(status.st_atime), int(status.st_mtime), int(status.st_ctime)
+    owned = status.st_mode, status.st_nlink, status.st_uid, status.st_gid
+    return protocol.reply(
+        unique, struct.pack("<16xQQ8x3q12x4I12x", status.st_ino, status.st_size, *times, *owned)
+    )
 
 
 class WaitingRoom:
@@ -107,7 +117,7 @@ class WaitingRoom:
             return
         # The kernel checks permissions with this answer. It has no mode before its first GETATTR.
         if opcode == protocol.GETATTR and node == ROOT_INO and stat.S_IMODE(self._root.st_mode):
-            self._send(protocol.getattr_reply(unique, self._root))
+            self._send(_getattr_reply(unique, self._root))
         elif opcode in _FAILING or self._fails_all:
             self._send(protocol.error_reply(unique, self._code))
         else:
