@@ -123,7 +123,7 @@ class ClusterCatalog:
             await self._unlisted.import_name(self._inodes.ino(parent), name)
             found = await self.reader.look_up(parent, name, request)
         if found is not None and request and not is_early:  # only that renews the kernel's entry
-            self._listed.note_lookup(found.ino)
+            self._listed.note_lookup(found, (parent, name), request)
         return found
 
     async def recall_logs(self, attr: Attr) -> None:
@@ -341,7 +341,7 @@ class ClusterCatalog:
             if (hidden := self._hidden(place)) is not None:
                 await self._publish_open(self._open_files.observe(hidden))
         self._require_no_hidden(new_place)
-        self.reader.note_rename(old_place)
+        self._listed.note_rename(old_place)
         return await self._take_names(
             lambda view: self._namespace.rename(view, old_place, new_place, flags, now_ns), op
         )

@@ -6,6 +6,7 @@ Invariant: no listing fails the repeated open, also if it comes between that loo
 """
 
 import errno
+import math
 import stat
 from collections import OrderedDict
 
@@ -17,6 +18,8 @@ from fs.types import Attr, DirEntry
 from replicator.cluster.names.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.name_reader import NameReader
+from replicator.cluster.names.records import Place
+from replicator.cluster.names.scans import RENAME_CALLS, is_in_call
 
 REPEAT_S = 10.0  # the kernel has repeated an open by then
 
@@ -41,6 +44,9 @@ class ListedFiles:
         # files that the kernel may know only from a listing: when it was sent, and whether an open has failed since
         self._unchecked: OrderedDict[int, tuple[float, bool]] = OrderedDict()
         self._uncached_until_s = float("-inf")
+        # files: the name that the kernel has got last, and until when it may use that one, and an older one
+        self._names: dict[int, tuple[tuple[int, bytes], float, float]] = {}
+        self._refused: dict[int, tuple[object, bool]] = {}  # by thread; see `note_lookup`
 
     def listing_timeout_s(self) -> float:
         """Returns how long the kernel may cache the files of a listing that is sent now."""
@@ -48,9 +54,12 @@ class ListedFiles:
 
     def note_listing(self, node: int, entries: list[DirEntry]) -> None:
         """Notes the files of a listing: the kernel then uses them for *cache_s* without a lookup."""
+        now_s, unchecked = trio.current_time(), self._unchecked
+        for entry in entries:
+            if self._note_name(entry.attr, (node, entry.name), now_s):  # see `note_lookup`
+                self._uncached_until_s = max(self._uncached_until_s, now_s + self._cache_s)
         if not self.listing_timeout_s():
             return
-        now_s, unchecked = trio.current_time(), self._unchecked
         for entry in entries:
             if not stat.S_ISDIR(entry.attr.mode):
                 unchecked[entry.attr.ino] = now_s, False
@@ -61,8 +70,38 @@ class ListedFiles:
         ):
             unchecked.popitem(last=False)
 
-    def note_lookup(self, node: int) -> None:
-        self._unchecked.pop(node, None)
+    def note_lookup(self, attr: Attr, place: tuple[int, bytes], request: int) -> None:
+        """Raises FsError ESTALE if the name is the target of a rename that another node has just made too.
+
+        The kernel would find one inode under todo/x and done/x, and report a success without a request. It may ask
+        twice for done/x before it repeats the call. Only a lookup of another name shows that repetition.
+        """
+        is_renamed = self._note_name(attr, place, trio.current_time())
+        thread, asked = self._calls.pid_of(request), (attr.ino, place)
+        refused, is_repeated = self._refused.pop(thread, (asked, False))
+        is_due = is_renamed and not (is_repeated and refused == asked)
+        if is_due and is_in_call(thread, RENAME_CALLS) and self._calls.creates(request, place[1]):
+            self._refused[thread] = asked, False
+            raise FsError(errno.ESTALE)
+        if refused != asked:
+            self._refused[thread] = refused, True
+        self._unchecked.pop(attr.ino, None)
+
+    def note_rename(self, place: Place) -> None:
+        """Notes a rename by this node's kernel, which drops the old name."""
+        if (attr := self._inodes.index.lookup(*place)) is not None:
+            self._names.pop(attr.ino, None)
+
+    def _note_name(self, attr: Attr, place: tuple[int, bytes], now_s: float) -> bool:
+        """Returns whether the kernel may still use a name that the file has lost."""
+        if attr.nlink != 1:
+            return False
+        if len(self._names) >= MAX_REMEMBERED:
+            self._names, self._refused = {}, {}
+        last, last_s, older_s = self._names.get(attr.ino, (place, 0, -math.inf))
+        older_s = older_s if last == place else last_s
+        self._names[attr.ino] = place, now_s + 2 * self._cache_s, older_s
+        return now_s < older_s
 
     def _was_listed(self, node: int) -> bool:
         listed_s, _ = self._unchecked.get(node, (float("-inf"), False))

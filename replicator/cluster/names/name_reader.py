@@ -71,8 +71,6 @@ class NameReader:
         self._listed_s: dict[InodeNumber, float] = {}  # directories: when all their names were read
         # directories that a path reached, but that others have moved
         self._moved: set[InodeNumber] = set()
-        self._shown: dict[int, Place] = {}  # files: the name that the kernel has got last
-        self._renamed_s: dict[InodeNumber, float] = {}  # files: when it got another name
 
     def expire(self) -> None:
         """Treats all earlier answers as outdated."""
@@ -117,28 +115,7 @@ class NameReader:
                     return found
             elif self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino):
                 return found
-        found = await self._access.ask(self._look_up_in_etcd, parent, (directory, name), request)
-        if found is not None and request:
-            self._note_shown(found, (directory, name))
-            ino = self._inodes.ino(found.ino)
-            # Two nodes list todo/x, and rename it to done/x. The slower kernel finds one inode under both names, and
-            # would report a success without a request. After ESTALE it looks up todo/x again.
-            if self._is_recent(self._renamed_s, ino) and self._calls.creates(request, name):
-                del self._renamed_s[ino]
-                raise FsError(errno.ESTALE)
-        return found
-
-    def _note_shown(self, attr: Attr, place: Place) -> None:
-        if len(self._shown) >= MAX_REMEMBERED:
-            self._shown.clear()
-        if attr.nlink == 1 and self._shown.setdefault(attr.ino, place) != place:
-            self._shown[attr.ino] = place
-            self._note_time(self._renamed_s, [self._inodes.ino(attr.ino)], trio.current_time())
-
-    def note_rename(self, place: Place) -> None:
-        """Notes that this node's kernel renames a file, and so drops its old name."""
-        if (found := self._index.lookup(*place)) is not None:
-            self._shown.pop(found.ino, None)
+        return await self._access.ask(self._look_up_in_etcd, parent, (directory, name), request)
 
     async def _look_up_in_etcd(self, parent: int, place: Place, request: int) -> Attr | None:
         if not await self._read(place[0], place, recalls=bool(request)):
@@ -356,10 +333,7 @@ class NameReader:
             await self.listed(parent, after_cookie)
         else:
             await self._read_vacated(self._inodes.ino(parent))
-        rows, directory = self.scan(parent, after_cookie, limit), self._inodes.ino(parent)
-        for row in rows:
-            self._note_shown(row.attr, (directory, row.name))
-        return rows
+        return self.scan(parent, after_cookie, limit)
 
     def scan(self, parent: int, after_cookie: int, limit: int) -> list[DirEntry]:
         self._access.listings.note_reading(self._inodes.ino(parent))

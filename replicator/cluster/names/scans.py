@@ -35,10 +35,11 @@ MAX_SCANS, MAX_NAMES = 64, 8
 IDLE_S = 5.0  # then a scan has ended
 # stat, lstat, access, and their later forms
 _STAT_CALLS = {"x86_64": (4, 6, 21, 262, 269, 332, 439), "aarch64": (48, 79, 291, 439)}
+RENAME_CALLS = {"x86_64": (82, 264, 316), "aarch64": (38, 276)}
 
 
-def only_stats(pid: int) -> bool:
-    """Returns whether thread *pid* is known to be in stat(2) or access(2)."""
+def is_in_call(pid: int, calls: dict[str, tuple[int, ...]]) -> bool:
+    """Returns whether thread *pid* is known to be in one of some system calls, which are given by machine."""
     for _ in range(3):
         try:
             with open(f"/proc/{pid}/syscall", "rb", buffering=0) as file:
@@ -46,7 +47,7 @@ def only_stats(pid: int) -> bool:
         except OSError:
             return False
         if number.isdigit():
-            return int(number) in _STAT_CALLS.get(os.uname().machine, ())
+            return int(number) in calls.get(os.uname().machine, ())
         os.sched_yield()  # it has not begun to wait for its answer yet
     return False
 
@@ -135,7 +136,7 @@ class Scans:
         search = scan.searches.setdefault(name, _Search())
         if directory in search.visited or len(search.visited) >= MAX_ENTRIES:
             return None
-        if not only_stats(key[0]):
+        if not is_in_call(key[0], _STAT_CALLS):
             return None
         scan.used_s = now_s
         self._scans.move_to_end(key)

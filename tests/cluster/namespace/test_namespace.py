@@ -209,12 +209,16 @@ def test_a_listed_file_is_renamed_by_only_one_node(nodes: NodeMaker) -> None:
     one, two = nodes.add("a"), nodes.add("b")
     for name in ("todo", "done"):
         (one.path / name).mkdir()
-    for name in "xyz":
+    for name in "xy":
         (one.path / "todo" / name).touch()
         assert os.listdir(two.path / "todo") == [name]
         (one.path / "todo" / name).rename(one.path / "done" / name)
+        if name != "x":
+            assert name in os.listdir(two.path / "done")
         with pytest.raises(FileNotFoundError):
             (two.path / "todo" / name).rename(two.path / "done" / name)
+        (two.path / "new").touch()
+        (two.path / "new").rename(two.path / "done" / name)  # another source may replace it
 
 
 def test_working_directory_survives_a_move_by_another_node(nodes: NodeMaker) -> None:

@@ -9,7 +9,7 @@ import trio.testing
 
 from fs.fuse.pending_calls import PendingCalls
 from replicator.cluster.names import scans
-from replicator.cluster.names.scans import only_stats
+from replicator.cluster.names.scans import is_in_call
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, Node
 
@@ -49,7 +49,7 @@ class Run:
 @pytest.fixture
 def play(tmp_path, monkeypatch):
     monkeypatch.setattr(PendingCalls, "pid_of", lambda calls, number: -1)
-    monkeypatch.setattr(scans, "only_stats", lambda pid: True)
+    monkeypatch.setattr(scans, "is_in_call", lambda pid, calls: True)
 
     async def main(count, story):
         model, nodes = EtcdModel(), []
@@ -79,7 +79,7 @@ def test_a_scan_asks_once_for_ten_checkpoints_at_most(play):
 
 
 def test_lookups_that_are_no_stat_always_ask_etcd(play, monkeypatch):
-    monkeypatch.setattr(scans, "only_stats", only_stats)  # /proc does not show this thread
+    monkeypatch.setattr(scans, "is_in_call", is_in_call)  # /proc does not show this thread
 
     async def story(run):
         assert await run.scan() > 20
