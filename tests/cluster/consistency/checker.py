@@ -180,7 +180,7 @@ def false_promises(history: History, ranks: int, since_s: float) -> Iterator[Vio
 
 def _may_lose_name(history: History, change: Operation, look: Operation) -> bool:
     return any(
-        outage.is_new_cluster or (outage.is_healed and change.node in outage.nodes)
+        outage.is_new_cluster or (outage.replaced_s < math.inf and change.node in outage.nodes)
         for outage in _threats(history, change, look)
     )
 
@@ -210,11 +210,14 @@ def _may_run(history: History, write: Operation, read: Operation) -> bool:
 
 
 def _threats(history: History, change: Operation, look: Operation) -> Iterator[Outage]:
-    """Yields the outages before a look that can have cost a change. A new cluster loses none of its own."""
+    """Yields the outages before a look that can have cost a change.
+
+    Once a fault has struck, only its victims can lose new changes. Once etcd is replaced, they must accept none.
+    """
     stored_s = history.stored.get(change.number, math.inf)
     for outage in _between(history, change, look.ended_s):
-        is_of_successor = outage.is_new_cluster and change.began_s > outage.began_s
-        if outage.began_s < stored_s and (change.node in outage.nodes or not is_of_successor):
+        until_s = outage.replaced_s if change.node in outage.nodes else outage.struck_s
+        if outage.began_s < stored_s and change.began_s < until_s:
             yield outage
 
 

@@ -1,6 +1,7 @@
 """Draws the fault of a round from the seed, and inflicts it. Each lasts longer than a lease."""
 
 import contextlib
+import math
 import random
 import time
 from dataclasses import dataclass
@@ -8,6 +9,7 @@ from dataclasses import dataclass
 from fs.safety_times import HEALING_S, LEASE_S, VALID_S
 from tests.cluster.consistency import etcd
 from tests.cluster.consistency.etcd import FOLLOWER, LEADER, NO_MEMBER
+from tests.cluster.consistency.history import Outage
 from tests.cluster.consistency.site import ClientSite, node_of
 from tests.cluster.healing import network
 from tests.cluster.healing.machines import PLACES
@@ -59,7 +61,7 @@ class Fault:
         if kind == "replace":
             for_s = rng.uniform(0, LEASE_S)
         elif choices is QUORUM and rng.random() < 0.5:
-            for_s = rng.uniform(VALID_S, HEALING_S - 2 * LEASE_S)
+            for_s = rng.uniform(VALID_S, HEALING_S)
         flags = [rng.random() < 0.5 for _ in range(4)]
         order = tuple(rng.sample(PLACES, len(PLACES)))
         return cls(kind, rng.choice(choices), for_s, *flags, order)
@@ -79,8 +81,8 @@ class Fault:
         return text + ", the job restarts" * self.restarts_job
 
 
-def inflict(site: ClientSite, fault: Fault, places: list[int]) -> frozenset[str]:
-    """Returns when the fault has ended, with the nodes that may have counted as dead."""
+def inflict(site: ClientSite, fault: Fault, places: list[int]) -> Outage:
+    """Returns when the fault has ended. The outage is still open then."""
     machines = site.machines
     absent = list(places)
     if fault.kind == "stall":
@@ -88,14 +90,16 @@ def inflict(site: ClientSite, fault: Fault, places: list[int]) -> frozenset[str]
     elif fault.kind == "cut" and fault.roles in QUORUM and fault.together:
         absent = list(PLACES)  # the victims have the quorum, until the others heal without them
     nodes = frozenset(node_of(machines[place]) for place in absent)
+    began_s = time.monotonic()
     with contextlib.ExitStack() as repairs:
         _begin(site, fault, places, repairs)
+        outage = Outage(nodes, began_s, time.monotonic(), math.inf)
         end_s = time.monotonic() + fault.for_s
         if fault.restarts_job:
             site.sleep(fault.for_s * 0.6)
             site.kill_job()
         site.sleep(end_s - time.monotonic())
-    return nodes
+    return outage
 
 
 def _begin(

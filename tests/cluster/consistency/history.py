@@ -53,13 +53,15 @@ class Operation:
 class Outage:
     """A fault, until the cluster is whole again. *nodes* may have counted as dead.
 
-    *is_healed*: etcd has started anew from one copy. *is_new_cluster*: a new cluster has taken the store.
+    *struck_s*: the fault was complete by then. *replaced_s*: etcd had started anew by then, from one copy, or as
+    that of a new cluster (*is_new_cluster*).
     """
 
     nodes: frozenset[str]
     began_s: float
+    struck_s: float
     ended_s: float
-    is_healed: bool = False
+    replaced_s: float = math.inf
     is_new_cluster: bool = False
 
 

@@ -5,10 +5,10 @@ import logging
 import math
 import time
 from collections import Counter
+from dataclasses import replace
 
 from tests.cluster.consistency import checker
 from tests.cluster.consistency.faults import Fault, inflict
-from tests.cluster.consistency.history import Outage
 from tests.cluster.consistency.site import ClientSite, node_of
 from tests.cluster.healing.machines import PLACES
 
@@ -52,8 +52,8 @@ def start(site: ClientSite) -> list[str]:
 def play_round(site: ClientSite, fault: Fault, roles: list[str]) -> list[str]:
     """Returns the roles in etcd afterwards."""
     site.look_at_bucket()
-    before, began_s = site.bucket.generation(), time.monotonic()
-    nodes = inflict(site, fault, fault.victims(roles))
+    before = site.bucket.generation()
+    outage = inflict(site, fault, fault.victims(roles))
     repaired_s = time.monotonic()
     try:
         site.look_at_bucket()
@@ -63,7 +63,10 @@ def play_round(site: ClientSite, fault: Fault, roles: list[str]) -> list[str]:
     finally:
         after = site.bucket.generation()
         is_new = after.cluster_id != before.cluster_id
-        outage = Outage(nodes, began_s, time.monotonic(), after != before, is_new)
+        outage = replace(outage, ended_s=time.monotonic(), is_new_cluster=is_new)
+        if after != before:
+            is_seen = site.replaced_s > outage.began_s
+            outage = replace(outage, replaced_s=site.replaced_s if is_seen else outage.ended_s)
         site.history.outages.append(outage)
         log.debug("outage: %s", json.dumps(vars(outage), default=sorted))
     result = "a new cluster" if is_new else "a new generation" if after != before else "all"

@@ -42,9 +42,14 @@ class ClientSite(Site):
         self._clients: dict[tuple[str, Callable], Call] = {}
         self._ranks: list[Call] = []
         self._restart_s = 0.0
+        self._etcd: object = None
+        self.replaced_s = 0.0  # when the store was last seen to name a new etcd
 
     def tick(self) -> None:
         super().tick()
+        generation = (self.owner.get("cluster") or {}).get("generation", {})
+        if generation.get("is_ready", True) and self._etcd != (self.owner.get("id"), generation):
+            self._etcd, self.replaced_s = (self.owner.get("id"), generation), time.monotonic()
         if time.monotonic() > self._restart_s:
             self._restart_s = time.monotonic() + RESTART_S
             self._restart_clients()

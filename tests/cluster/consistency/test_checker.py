@@ -23,11 +23,11 @@ class Story:
         self.history.operations[number] = operation
         return number
 
-    def lose(self, nodes, for_s=0.5, **facts):
-        self.now_s += 1
-        self.history.outages.append(
-            Outage(frozenset(nodes), self.now_s, self.now_s + for_s, **facts)
-        )
+    def lose(self, nodes, for_s=0.5, *, is_healed=False, is_new_cluster=False):
+        self.now_s = began_s = self.now_s + 1
+        replaced_s = began_s + 0.2 if is_healed or is_new_cluster else math.inf
+        times = began_s, began_s + 0.1, began_s + for_s, replaced_s
+        self.history.outages.append(Outage(frozenset(nodes), *times, is_new_cluster))
 
     def store(self, number):
         self.history.stored[number] = self.now_s
@@ -111,11 +111,21 @@ def test_a_name_is_lost_only_with_etcd(story, nodes, facts, is_stored, is_allowe
     assert story.found() == [checker.SECOND_WINNER, checker.MISSING_NAME] * (not is_allowed)
 
 
-def test_a_new_cluster_keeps_its_own_names(story):
-    story.lose("ab", for_s=9, is_new_cluster=True)
-    story.do("new", "create")
-    story.do("a", "isfile", value=False)
+@pytest.mark.parametrize("fact", ["is_healed", "is_new_cluster"])
+@pytest.mark.parametrize("nodes", ["ac", "ca"])
+def test_the_old_etcd_must_not_go_on_beside_the_new(story, fact, nodes):
+    story.lose("ab", for_s=9, **{fact: True})
+    story.do(nodes[0], "create")
+    story.do(nodes[1], "isfile", value=False)
     assert story.found() == [checker.MISSING_NAME]
+
+
+@pytest.mark.parametrize(("node", "count"), [("a", 0), ("c", 1)])
+def test_only_victims_lose_changes_during_a_fault(story, node, count):
+    story.lose("ab", for_s=9)
+    story.do(node, "append")
+    story.do("d", "lines", value=[])
+    assert story.found() == [checker.LOST_LINE] * count
 
 
 @pytest.mark.parametrize(

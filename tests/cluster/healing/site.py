@@ -38,7 +38,7 @@ class Site:
         command = isolated.command("mount.cli.main", "mount", MOUNTPOINT, *options)
         env = {name: os.environ[name] for name in ("PATH", "HOME")} | self.bucket.env
         self.machines = Machines(self.scratch, logs, command, env)
-        self._owner: dict[str, Any] = {}
+        self.owner: dict[str, Any] = {}  # the store's owner record, at most LOOK_S old
         self._look_s = 0.0
 
     def wait(self, condition: Callable[[], Any], what: str) -> Any:
@@ -84,8 +84,8 @@ class Site:
         if time.monotonic() < self._look_s:
             return
         self._look_s = time.monotonic() + LOOK_S
-        if (owner := self.bucket.owner()) != self._owner:
-            self._owner = owner
+        if (owner := self.bucket.owner()) != self.owner:
+            self.owner = owner
             log.debug("owner: %s", owner)
         for machine in self.machines:
             is_final = unit.GAVE_UP.encode() in machine.log.read_bytes()
