@@ -4,10 +4,8 @@ Invariants:
 - Before an operation, the catalog reads everything that the operation depends on from the object store. Then the
   local catalog executes it at once, in one transaction. So O_EXCL, ENOTEMPTY and rename behave as if the whole bucket
   were known.
-- If the store does not answer in time, the operation fails with EIO, never with "no such file".
-- Creating a new name does not wait for a store that does not answer. A directory created then is merged with the one in
-  the store later. If both contain a file of the same name, the local one wins. With an infinite timeout it
-  waits: an append would otherwise replace the stored file.
+- If the store does not answer, the operation waits, or fails with EIO after a timeout. It never gets "no such file",
+  and creates no name: an append would replace the stored file.
 - A lookup reads one name, and a listing reads one directory. Many lookups in one directory cause it to be listed.
 - A listing shows only names and file types. The metadata of an object are read when a program looks it up. If programs
   look up one entry after another, the next ones are read in advance.
@@ -20,13 +18,10 @@ The kernel locks the directory during most operations. Calls from the control so
 """
 
 import contextlib
-import errno
 import logging
-import math
 import stat
 import time
 from collections.abc import Iterable
-from typing import Protocol
 
 import trio
 
@@ -50,17 +45,6 @@ CONCURRENCY = 16  # boto3 needs 1 to 3 ms of CPU time for each request, so more 
 NAMELESS = b"/"
 READ_AHEAD = 32  # entries whose metadata are read in advance
 MAX_READ_AHEAD_DIRECTORIES = 64
-NEW_NAME_WAIT_S = 2.0
-
-
-class BucketOwner(Protocol):
-    """The mount of a BucketCatalog."""
-
-    def creates(self, request: int, name: bytes) -> bool:
-        """Returns whether a lookup belongs to a system call that creates this name."""
-
-    def has_outage(self) -> bool:
-        """Returns whether the store is known to be unreachable."""
 
 
 class BucketCatalog:
@@ -77,7 +61,6 @@ class BucketCatalog:
         objects: ObjectTable,
         paths: ObjectKeys,
         store: ObjectStore,
-        owner: BucketOwner,
         *,
         timeout_s: float = 60.0,
     ) -> None:
@@ -92,11 +75,10 @@ class BucketCatalog:
         self._last_cookies: dict[int, int] = {}  # of the last entry looked up in each directory
         self._reading_ahead: set[int] = set()
         self._nursery: trio.Nursery | None = None
-        self._owner = owner
-        self._is_patient = timeout_s == math.inf
         self.is_unlisted = self._state.is_listing_pending
         # these need nothing from the store
         self.scan, self.set_attr, self.set_xattr = local.scan, local.set_attr, local.set_xattr
+        self.link = local.link
         self.is_published, self.load_op_result = local.is_published, local.load_op_result
 
     def begin(self, *, remounted: bool = False) -> bool:
@@ -157,17 +139,12 @@ class BucketCatalog:
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
         """Returns the attributes of a name, or None if it does not exist.
 
-        Raises FsError ENOENT if the name is about to be created and the store could not be asked.
+        Raises FsError ENOENT instead if the kernel must not cache that.
         """
         found = await self._local.lookup(parent, name)
         if found is not None and not found.is_provisional:
             return found
         if not self._is_resolved(parent, name):
-            if self._owner.creates(request, name) and not await self._resolve_new_name(
-                parent, name
-            ):
-                # an exception, so that the kernel does not cache the result
-                raise not_found("the store does not answer whether this name exists")
             self._read_ahead(parent, name)
             await self._resolve(parent, name)
         found = await self._local.lookup(parent, name)
@@ -238,26 +215,14 @@ class BucketCatalog:
 
     async def prepare_name(self, parent: int, name: bytes, op: Op) -> None:
         if self._needs_listing(parent) and not self._was_executed(op):
-            await self._resolve_new_name(parent, name)
+            await self._resolve(parent, name, check_empty=True)
 
     async def make(
         self, parent: int, name: bytes, new: Attr, target: bytes | None, inserted: Inserted, op: Op
     ) -> Attr:
-        is_resolved = True
         if not name.startswith(NAMELESS) and not self._was_executed(op):
-            is_resolved = self._is_resolved(parent, name)
             self._require_alive(parent)
-        made = await self._local.make(parent, name, new, target, inserted, op)
-        self._state.note_new_name(parent, is_resolved=is_resolved)
-        if not is_resolved and stat.S_ISDIR(made.mode):
-            self._state.mark_made_offline(made.ino)
-        return made
-
-    async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
-        if not self._was_executed(op):
-            is_resolved = self._is_resolved(parent, name)
-            self._state.note_new_name(parent, is_resolved=is_resolved)
-        return await self._local.link(ino, parent, name, now_ns, op)
+        return await self._local.make(parent, name, new, target, inserted, op)
 
     async def unlink(self, parent: int, name: bytes, now_ns: int, op: Op) -> Attr | None:
         if not self._was_executed(op):
@@ -277,17 +242,15 @@ class BucketCatalog:
         """Reads both names and each moved subtree, because its objects are renamed one by one."""
         if not self._was_executed(op):
             moved = [source, destination] if flags & RENAME_EXCHANGE else [source]
-            is_new = False
             while not (
                 self._is_resolved(*source)
-                and (is_new or self._is_resolved(*destination, check_empty=True))
+                and self._is_resolved(*destination, check_empty=True)
                 and all(map(self._is_tree_resolved, moved))
             ):
                 await self._resolve(*source)
-                is_new = not await self._resolve_new_name(*destination)
+                await self._resolve(*destination, check_empty=True)
                 for place in moved:
                     await self._resolve_tree(place)
-            self._state.note_new_name(destination[0], is_resolved=not is_new)
 
     async def rename(
         self, source: Place, destination: Place, flags: int, now_ns: int, op: Op
@@ -318,27 +281,9 @@ class BucketCatalog:
             else:
                 await self._listing.read_page(attr.ino)
 
-    async def _resolve_new_name(self, parent: int, name: bytes) -> bool:
-        """Resolves a name before it is created; returns False if the store does not answer and the name is new."""
-        if self._index.child(parent, name) is not None:
-            await self._resolve(parent, name, check_empty=True)
-        if self._is_resolved(parent, name):
-            return True
-        if self._is_patient or not self._owner.has_outage():
-            with trio.move_on_after(math.inf if self._is_patient else NEW_NAME_WAIT_S):
-                try:
-                    await self._resolve(parent, name, check_empty=True)
-                    return True
-                except FsError as error:
-                    if error.errno != errno.EIO:
-                        raise
-        return self._index.child(parent, name) is not None
-
     def _needs_listing(self, ino: int) -> bool:
         """Returns whether a directory must be listed before its names are known."""
-        return self._state.is_listing_pending(ino) and not (
-            self._owner.has_outage() and self._state.was_made_offline(ino)
-        )
+        return self._state.is_listing_pending(ino)
 
     def _is_resolved(self, parent: int, name: bytes, *, check_empty: bool = False) -> bool:
         attr = self._index.child(parent, name)

@@ -4,10 +4,14 @@ Invariants:
 - A response only adds unknown entries. Names that were created or removed while the request ran stay as they are.
 - The next reader of a directory continues its listing with the next page. After a restart of the worker, the listing
   starts again.
+- Without a timeout, an error counts only if the store still lists its top directory. Otherwise the whole store has
+  failed, as with expired credentials or an unmounted filesystem, and the request waits.
 """
 
+import contextlib
 import errno
 import logging
+import math
 import stat
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
@@ -34,11 +38,12 @@ from fs.storage.base import (
     ObjectMissing,
     ObjectStore,
     Page,
+    StoreError,
     TransferDamaged,
 )
 from fs.storage.object_metadata import key_bytes
-from fs.storage.single_flight import AccessDenied, RetryingClient, SingleFlight
-from fs.threads import for_each
+from fs.storage.single_flight import WAIT_CAP_S, AccessDenied, RetryingClient, SingleFlight
+from fs.threads import for_each, run_in_thread
 
 log = logging.getLogger("ckptfs.discovery")
 
@@ -47,6 +52,15 @@ MAX_LONE_PROBES = 16
 MAX_ABSENT = 1 << 16
 
 Call = Callable[[], Awaitable[None]]
+
+
+async def lists_top(store: ObjectStore) -> bool:
+    """Returns whether a store works, so that an error concerns only the key of its request."""
+    try:
+        await run_in_thread(store.list, "", abandon_on_cancel=True)
+    except StoreError:
+        return False
+    return True
 
 
 class BucketListing:
@@ -124,6 +138,15 @@ class BucketListing:
     async def _run_all(self, calls: Iterable[Call]) -> None:
         await for_each(calls, lambda call: call(), self._client.concurrency)
 
+    async def _ask[T](self, action: str, key: str, call: Callable[[], T]) -> T:
+        while self._client.timeout_s == math.inf:
+            with contextlib.suppress(FsError):  # logged
+                return await self._client.ask(action, key, call)
+            if await lists_top(self._store):
+                break  # ask once more: the outage may have just ended
+            await trio.sleep(WAIT_CAP_S)
+        return await self._client.ask(action, key, call)
+
     # a page of a directory
 
     async def _read_page(self, ino: int) -> None:
@@ -135,9 +158,7 @@ class BucketListing:
         await self._store_page(ino, prefix, await self.list_page(prefix, token))
 
     async def list_page(self, prefix: str, token: str | None) -> Page:
-        return await self._client.ask(
-            "listing", prefix, lambda: self._store.list(prefix, token=token)
-        )
+        return await self._ask("listing", prefix, lambda: self._store.list(prefix, token=token))
 
     async def _store_page(self, ino: int, prefix: str, page: Page) -> None:
         """Stores the names of a page."""
@@ -239,7 +260,7 @@ class BucketListing:
     async def head_object(self, key: str) -> tuple[ObjectInfo | None, bytes | None]:
         """Returns an object's metadata (None: no such object) and, if it is a symlink, its target."""
         try:
-            return await self._client.ask("asking for", key, lambda: read_object(self._store, key))
+            return await self._ask("asking for", key, lambda: read_object(self._store, key))
         except ObjectMissing:
             return None, None
         except TransferDamaged as error:

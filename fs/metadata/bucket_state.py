@@ -4,7 +4,6 @@ Invariants:
 - The table `unlisted` contains a directory until all its names are read from the object store. Attributes are
   provisional until the object's metadata are read. Both survive a restart of the worker. Each step is one transaction.
 - Existing names, and names that were removed here, are never changed by the contents of the store.
-- A directory created while the store did not answer is also in the table `unseen` until it is listed.
 - Each file, symlink and directory found in the store has a row in the table of objects. If a directory has no object of
   its own, the row has an empty ETag, so that no missing object is uploaded for it.
 - An inode inherits its owner when its metadata are read, after those of its directory.
@@ -88,10 +87,6 @@ class BucketState:
     def is_listing_pending(self, ino: int) -> bool:
         """Returns whether the store may contain unknown names in a directory."""
         return self._has("SELECT 1 FROM unlisted WHERE ino=?", ino)
-
-    def was_made_offline(self, ino: int) -> bool:
-        """Returns whether an unlisted directory was created here while the store did not answer."""
-        return self._has("SELECT 1 FROM unseen WHERE ino=?", ino)
 
     def metadata_pending_in(self, parent: int, after_cookie: int, limit: int) -> list[int]:
         """Returns the inodes without metadata among the entries that a scan would return (*limit* -1: all)."""
@@ -202,23 +197,10 @@ class BucketState:
         if found.key.endswith("/"):
             self._db.execute("INSERT INTO unlisted VALUES(?)", (ino,))
 
-    def mark_made_offline(self, ino: int) -> None:
-        """Records that a directory was created while the store did not answer, so that both are merged later."""
-        with self._index.transaction():
-            for table in ("unlisted", "unseen"):
-                self._db.execute(f"INSERT OR IGNORE INTO {table} VALUES(?)", (ino,))
-
-    def note_new_name(self, parent: int, *, is_resolved: bool) -> None:
-        """Lets a new file replace an object of its name if the store could not be asked for that name."""
-        if not is_resolved or self.was_made_offline(parent):
-            with self._index.transaction():
-                self._objects.mark_unchecked()
-
     def mark_listed(self, ino: int) -> None:
         """Records that all names of a directory are known."""
         with self._index.transaction():
-            for table in ("unlisted", "unseen"):
-                self._db.execute(f"DELETE FROM {table} WHERE ino=?", (ino,))
+            self._db.execute("DELETE FROM unlisted WHERE ino=?", (ino,))
 
     def set_metadata(self, ino: int, info: ObjectInfo, target: bytes | None) -> None:
         """Sets an inode's attributes from the metadata of its object. *target*: the target if it is a symlink."""

@@ -89,7 +89,6 @@ CREATE TABLE note(key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
 """
 # An index of this version may lack these tables. A new table that older releases can ignore needs no new version.
 _ADDED_TABLES = """
-CREATE TABLE IF NOT EXISTS unseen(ino INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS node(node INTEGER PRIMARY KEY, ino INTEGER NOT NULL, is_current INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS unpublished(node INTEGER PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS ahead(node INTEGER PRIMARY KEY, version INTEGER NOT NULL);

@@ -5,18 +5,15 @@ Invariants:
   that were uploaded before it.
 - A known name is compared with the store again when it is used after `FRESH_S`.
 - A replaced object gets a new inode, so an open file never mixes two versions.
-- If the store does not answer, known names and listings stay usable. Others fail with EIO.
+- If the store does not answer, these calls wait: an old listing would lack the newest checkpoint.
 """
 
-import contextlib
 import stat
 import time
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Callable
 
 import trio
 
-from fs.errors import FsError
 from fs.metadata.bucket_catalog import BucketCatalog
 from fs.metadata.bucket_entries import (
     attr_from_metadata,
@@ -35,19 +32,7 @@ from fs.threads import in_slices, let_others_run
 from fs.types import Attr, DirEntry, Op
 
 FRESH_S = 2.0
-ANSWER_S = 5.0  # then known names are used without an answer
-OUTAGE_PAUSE_S = 10.0  # and for this long without asking
 NEVER_S = float("-inf")
-
-
-class _ReadOnlyOwner:
-    """Implements fs.metadata.bucket_catalog.BucketOwner for a mount that changes nothing."""
-
-    def creates(self, request: int, name: bytes) -> bool:
-        return False
-
-    def has_outage(self) -> bool:
-        return False
 
 
 class FollowingCatalog(BucketCatalog):
@@ -63,13 +48,12 @@ class FollowingCatalog(BucketCatalog):
         *,
         timeout_s: float = 60.0,
     ) -> None:
-        super().__init__(local, objects, paths, store, _ReadOnlyOwner(), timeout_s=timeout_s)
+        super().__init__(local, objects, paths, store, timeout_s=timeout_s)
         self.cache_timeout_s = 0.0
         self._objects = objects
         self._paths = paths
         self._on_removed = on_removed
         self._checked_s: dict[int, float] = {}  # inode -> start of the last request that showed it
-        self._paused_until_s = NEVER_S
 
     async def list_root(self) -> None:
         """Does nothing: no listing is used twice."""
@@ -92,7 +76,7 @@ class FollowingCatalog(BucketCatalog):
                 self._checked_s.pop(known.ino, None)
                 await self.check_name(parent, name)
         elif not self._was_checked_after(known, trio.current_time() - FRESH_S):
-            await self._if_reachable(lambda scope: self.check_name(parent, name))
+            await self.check_name(parent, name)
         return await super().lookup(parent, name, request)
 
     async def listed(self, ino: int, after_cookie: int = 0, limit: int | None = None) -> None:
@@ -104,21 +88,8 @@ class FollowingCatalog(BucketCatalog):
         return await super().entries(ino, after_cookie, limit)
 
     async def _begin_listing(self, ino: int, after_cookie: int) -> None:
-        if after_cookie >= FIRST_COOKIE:
-            return
-        if self._state.is_listing_pending(ino):
-            await self._check_directory(ino, None)
-        else:
-            await self._if_reachable(partial(self._check_directory, ino))
-
-    async def _if_reachable(self, check: Callable[[trio.CancelScope], Awaitable[None]]) -> None:
-        if trio.current_time() < self._paused_until_s:
-            return
-        timeout_s = float("inf") if self._is_patient else ANSWER_S
-        with trio.move_on_after(timeout_s) as scope, contextlib.suppress(FsError):  # logged
-            await check(scope)
-            return
-        self._paused_until_s = trio.current_time() + OUTAGE_PAUSE_S
+        if after_cookie < FIRST_COOKIE:
+            await self._check_directory(ino)
 
     def _was_checked_after(self, attr: Attr, time_s: float) -> bool:
         return self._checked_s.get(attr.ino, NEVER_S) > time_s
@@ -131,7 +102,6 @@ class FollowingCatalog(BucketCatalog):
         if key is None or key == HIDDEN or key_bytes(key) > self._store.limits.max_key_bytes:
             return
         listed, info, target = await self._find(key, self._index.child(parent, name))
-        self._paused_until_s = NEVER_S
         known = self._index.child(parent, name)
         if known is not None and self._was_checked_after(known, began_s):
             return
@@ -189,8 +159,8 @@ class FollowingCatalog(BucketCatalog):
 
     # a directory
 
-    async def _check_directory(self, ino: int, scope: trio.CancelScope | None) -> None:
-        """Makes the entries of a directory those of the store. The deadline of *scope* ends with the first answer."""
+    async def _check_directory(self, ino: int) -> None:
+        """Makes the entries of a directory those of the store."""
         prefix, began_s = self._paths.prefix(ino), trio.current_time()
         if prefix is None:
             return
@@ -198,8 +168,6 @@ class FollowingCatalog(BucketCatalog):
         token: str | None = ""
         while token is not None:
             page = await self._listing.list_page(prefix, token or None)
-            if scope is not None:
-                scope.deadline = float("inf")
             for name, listed in parse_page(prefix, page)[0]:
                 if name not in entries or listed.key.endswith("/"):
                     entries[name] = listed

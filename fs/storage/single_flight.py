@@ -41,7 +41,7 @@ class RetryingClient:
 
     def __init__(self, store: RangeReader, *, concurrency: int, timeout_s: float) -> None:
         self._store = store
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._limiter = trio.CapacityLimiter(concurrency)
         self.concurrency = concurrency
 
@@ -54,8 +54,8 @@ class RetryingClient:
         backoff = Backoff()
         reason = "no answer"
         refused = bad = 0
-        began_s, deadline = trio.current_time(), RetryDeadline(self._timeout_s)
-        with trio.move_on_after(self._timeout_s):
+        began_s, deadline = trio.current_time(), RetryDeadline(self.timeout_s)
+        with trio.move_on_after(self.timeout_s):
             while True:
                 try:
                     return await run_in_thread(call, limiter=self._limiter, abandon_on_cancel=True)

@@ -26,7 +26,7 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> N
     cycles.scrub_owner.bind(node.copies)
     cycles.answer_peer.bind(node.coordinator.answer_peer)
     cycles.is_recovered.bind(node.coordinator.is_recovered)
-    timeout_s = resources.patience.read_timeout_s
+    timeout_s = resources.patience.lookup_timeout_s
     cycles.import_names.bind(partial(node.coordinator.import_names, timeout_s=timeout_s))
     cycles.execute.bind(partial(execute, node))
     if node.uploads is not None:

@@ -215,6 +215,7 @@ class Keeping:
         if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
             return  # the process has passed the directory of its series
         metadata, began_s = cluster.names.metadata, trio.current_time()
+        timeout_s = self._core.patience.lookup_timeout_s
         while True:
             with contextlib.suppress(EtcdError):  # the call gets the error by itself
                 await metadata.hard_mount.until_online(began_s)
@@ -223,7 +224,7 @@ class Keeping:
                 waited_s = min(waited_s, (time.time_ns() - settled_ns) / 1e9)
             await self._look_in_cluster(cluster, resting, directory, waited_s)
             is_undisturbed = settled_ns == metadata.settled_ns and not cluster.names.lacks_etcd
-            if is_undisturbed or not metadata.hard_mount.may_wait(trio.current_time() - began_s):
+            if is_undisturbed or trio.current_time() >= began_s + timeout_s:
                 return
             await trio.sleep(POLL_S)
 

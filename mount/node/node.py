@@ -179,13 +179,13 @@ class Node:
         if self.store is None:
             return None
         stored = core.objects, core.paths, self.store
-        timeout_s = core.patience.read_timeout_s
+        timeout_s = core.patience.lookup_timeout_s
         if uploads is None:
             on_removed = cycles.on_name_removed.stand_in()
             names = LocalCatalog(core.index, fault)
             return FollowingCatalog(names, *stored, on_removed, timeout_s=timeout_s)
         names = LocalCatalog(core.index, fault, uploads.notices)
-        bucket = BucketCatalog(names, *stored, uploads, timeout_s=timeout_s)
+        bucket = BucketCatalog(names, *stored, timeout_s=timeout_s)
         cycles.site.bind(LocalSite(uploads.schedule.book, core.own_files, bucket))
         return bucket
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-import time
 from collections.abc import Sequence
 
 import trio
@@ -35,7 +34,6 @@ log = logging.getLogger("ckptfs.tier")
 
 DIRECTORY_PART_BYTES = 256 << 20  # each part costs an fsync
 GROWN_PART_BYTES = 64 << 20  # proxies often refuse requests above 100 MB
-OUTAGE_S = 1.0  # if all requests fail for this long, the store counts as unreachable
 
 
 def transfer_sizes(part_bytes: int, *, is_directory: bool) -> TransferSizes:
@@ -151,16 +149,6 @@ class Uploads:
         log.warning("preemption notice%s", ": uploading at once" if is_preempted else " withdrawn")
         self.note_drain(has_begun=is_preempted)
         self.publisher.retry_now()
-
-    # fs.metadata.bucket_catalog.BucketOwner
-
-    def creates(self, request: int, name: bytes) -> bool:
-        return self._core.kernel.calls.creates(request, name)
-
-    def has_outage(self) -> bool:
-        """Returns whether all requests to the store have failed for OUTAGE_S."""
-        outage = self.metered_store.failing()
-        return outage is not None and time.monotonic() - outage.first_s > OUTAGE_S
 
     # replicator.writeback.others.object_check.StoreActivity
 

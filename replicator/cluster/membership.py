@@ -222,8 +222,9 @@ class Membership:
         if self._rival is None or trio.current_time() < self._rival[1] + 2 * self.lease_s:
             return ""
         return (
-            f"the machine at {self._rival[0]} has replaced node {self._node}, so this mount can change nothing: "
-            "copy its unsaved files, unmount it with --force --discard, and mount it with another --node"
+            f"the machine at {self._rival[0]} has replaced node {self._node}, so calls on this mount wait or fail: "
+            "stop its jobs and run `ckptfs umount --discard`, which first copies its unsaved files into the "
+            "store, if there is one; then mount it with another --node"
         )
 
     async def _renew_heartbeat(self) -> None:

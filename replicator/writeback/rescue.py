@@ -5,12 +5,13 @@ Invariants:
   deletes none. It replaces only its own copy of a file that was still open.
 - All nodes of a cluster use the same folder, so that the shards of a save meet there. A node copies its replicas too,
   because the other holder may be dead, or may rely on this one.
-- Indexes, pointers and empty markers follow the other files of this node.
+- Indexes, pointers, empty markers and symlinks follow the other files of this node.
 - The folder is private: the directories above a file may have kept other users from it.
 - A version counts as stored only if the store has shown it, or has had it (replicator.writeback.leftover_files).
 """
 
 import contextlib
+import hashlib
 import os
 import stat
 from collections.abc import Awaitable, Callable
@@ -23,9 +24,18 @@ import trio
 from fs.checkpoints.kinds import POINTER, STATE, kind_of
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
+from fs.metadata.bucket_entries import read_object
 from fs.metadata.database import Index
 from fs.policy.rules import PersistMode, Policy
-from fs.storage.base import ABSENT, KeyTaken, Meta, ObjectChanged, ObjectStore, StoreError
+from fs.storage.base import (
+    ABSENT,
+    KeyTaken,
+    Meta,
+    ObjectChanged,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+)
 from fs.storage.body import FileBody
 from fs.storage.checksums import Digests, hash_file
 from fs.storage.object_metadata import metadata_of, parse_metadata
@@ -33,6 +43,7 @@ from fs.storage.part_requests import PartRequests
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from replicator.cluster.cluster_state import Identity
+from replicator.cluster.joining import NUMBER_BITS
 from replicator.cluster.names.versions import arena_of
 from replicator.writeback.context import TransferContext
 from replicator.writeback.leftover_files import UNNAMED, LeftoverFiles, LeftVersion, folder_for
@@ -202,7 +213,43 @@ class Rescue:
                 await for_each(group, copy, int(self._limiter.total_tokens))
             if any(one.version is not None for one in failed):
                 break  # .metadata must not announce a missing shard
+        else:
+            try:
+                await for_each(self._symlinks(), self._copy_link, int(self._limiter.total_tokens))
+            except (CkptfsError, OSError) as error:
+                self.problem = str(error)
+                return False
         return not failed
+
+    def _symlinks(self) -> list[tuple[str, Attr]]:
+        """Returns the symlinks that this node has made, by path."""
+        index, paths = self._transfer.index, self._transfer.paths
+        rows = index.db.execute("SELECT ino FROM inode WHERE target IS NOT NULL").fetchall()
+        return [
+            (path, attr)
+            for (node,) in rows
+            if index.node_ids.ino(node) >> NUMBER_BITS == self._identity.number
+            and (attr := index.attr(node))
+            and stat.S_ISLNK(attr.mode)
+            for path in filter(self._may_upload, paths.current_keys(node))
+        ]
+
+    async def _copy_link(self, symlink: tuple[str, Attr]) -> None:
+        """Copies a symlink such as `latest`, unless the store has it. Raises StoreError."""
+        path, attr = symlink
+        target, key = self._transfer.index.target(attr.ino) or b"", self._folder + path
+        for candidate in (path, key, f"{key}.conflict-{hashlib.sha256(target).hexdigest()[:8]}"):
+            info, stored = None, None
+            with contextlib.suppress(ObjectMissing):
+                info, stored = await self._call(read_object, self._store, candidate)
+            if stored == target:
+                return
+            if info is None and candidate != path:
+                await self._make_folder()
+                meta = metadata_of(attr, None, target)
+                etag = await self._call(self._store.put, candidate, target, meta, ABSENT)
+                self._copies[(attr.ino, 0), path] = _Copy(candidate, etag, (0, 0), True)
+                return
 
     def _is_wanted(self, contents: LeftVersion) -> bool:
         if contents.keys and not any(map(self._may_upload, contents.keys)):

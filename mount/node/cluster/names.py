@@ -96,6 +96,7 @@ class ClusterNames:
             fresh=resources.fresh,
             import_names=cycles.import_names.stand_in(),
             read_timeout_s=settings.read_timeout_s,
+            lookup_timeout_s=core.patience.lookup_timeout_s,
             cache_s=settings.directory_cache_s,
             journal=core.own_files.journal,
             may_wait=partial(_may_wait, core, self.membership),
@@ -143,15 +144,13 @@ def runs_etcd(settings: Settings) -> bool:
 
 
 def _may_wait(core: Core, membership: Membership, waited_s: float) -> bool:
-    """Returns whether a call waits on for etcd. Programs would take an error for a missing file."""
-    if not core.resources.is_job:
-        is_limited = "read_timeout_s" in core.resources.given
-        return not is_limited or waited_s < core.settings.read_timeout_s
+    """Returns whether a call that is no lookup or listing waits on for etcd."""
     # A dead node stays a member only if the quorum has died with it. `ckptfs run` gets some time to recover that.
     since_s = trio.current_time() - core.settings.read_timeout_s
-    if any(at_s < since_s for name, at_s in membership.lost.items() if name in membership.members):
+    died_s = (at_s for name, at_s in membership.lost.items() if name in membership.members)
+    if core.resources.is_job and any(at_s < since_s for at_s in died_s):
         return False
-    return waited_s < core.patience.read_timeout_s
+    return waited_s < core.patience.lookup_timeout_s
 
 
 async def _check_reported(uploads: Uploads, stored: StoredObject) -> None:

@@ -6,6 +6,7 @@ import logging
 import trio
 
 from fs.errors import FsError
+from fs.metadata.bucket_listing import lists_top
 from fs.storage.base import StoreError, StoreRefused
 from fs.storage.directory.updated_files import updates_of
 from fs.storage.object_metadata import name_of_part
@@ -40,9 +41,9 @@ async def import_names(node: Node, request: ImportRequest, job: Job) -> ImportAn
             is_done = await imports.import_tree(directory, until_s)
         else:
             is_done = await imports.import_entries(directory, until_s)
-    except StoreRefused:
-        raise
     except (StoreError, EtcdError) as error:
+        if isinstance(error, StoreRefused) and node.store and await lists_top(node.store):
+            raise  # as for a directory that the job may not read
         log.debug("cannot import names, will retry: %s", error)
         return None
     return ImportAnswer(timed_out=not is_done)

@@ -6,6 +6,7 @@ Invariant: after an outage, calls continue only when `run` has made this node a 
 import contextlib
 import itertools
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Protocol
@@ -105,6 +106,7 @@ class ClusterMetadata:
         fresh: bool,
         import_names: ImportNames,
         read_timeout_s: float = 60.0,
+        lookup_timeout_s: float = math.inf,
         cache_s: float = CACHE_S,
         journal: Journal | None = None,
         may_wait: MayWait = lambda waited_s: True,
@@ -116,7 +118,7 @@ class ClusterMetadata:
         self.open_files = inodes.open_files
         self.cache = inodes.cache
         self.inodes = inodes
-        self.hard_mount = HardMount(may_wait, is_offline=len(self.cache) > 0)
+        self.hard_mount = HardMount(may_wait, lookup_timeout_s, is_offline=len(self.cache) > 0)
         self.transactions = Transactions(
             etcd, me, membership, self.hard_mount, inodes.recover, fault, fresh=fresh,
             read_timeout_s=read_timeout_s, journal=journal,

@@ -23,7 +23,7 @@ class EtcdAccess:
         self._inodes = inodes
         self._why_replaced = why_replaced
         self.listings = Listings(inodes)
-        self.ask = transactions.hard_mount.ask
+        self.ask, self.look = transactions.hard_mount.ask, transactions.hard_mount.look
         self.unless_offline = transactions.hard_mount.unless_offline
 
     @property
@@ -33,7 +33,7 @@ class EtcdAccess:
     async def read(self, keys: Iterable[bytes]) -> None:
         """Reads keys into the cache, and all names of a directory whose head is a key."""
         wanted = list(keys)
-        found = await self.ask(lambda: self._transactions.read(wanted, lists=True))
+        found = await self.look(lambda: self._transactions.read(wanted, lists=True))
         await self.listings.learn(found)
 
     async def change[T](self, decide: Callable[[View], T], op: Op = NO_OP) -> T:

@@ -8,6 +8,7 @@ Invariants:
 - The same request is sent again, so a change keeps its slot, and is applied once
   (replicator.cluster.names.transactions).
 - An answer that arrives while the node is offline does not count: etcd may not be restored yet.
+- Only a timeout that the user has set fails a lookup or a listing: programs take its error for a missing file.
 """
 
 import contextlib
@@ -19,7 +20,8 @@ from contextvars import ContextVar
 import trio
 
 from fs.errors import FsError
-from replicator.cluster.etcd import NoAnswer, OutOfSpace, Unavailable
+from replicator.cluster.etcd import EtcdError, NoAnswer, OutOfSpace, Unavailable
+from replicator.cluster.schema import BadRecord
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -32,8 +34,9 @@ is_reconnecting: ContextVar[bool] = ContextVar("is_reconnecting", default=False)
 class HardMount:
     """The state of a node's access to etcd. *is_full*: etcd has refused a change for lack of space."""
 
-    def __init__(self, may_wait: MayWait, *, is_offline: bool) -> None:
+    def __init__(self, may_wait: MayWait, lookup_timeout_s: float, *, is_offline: bool) -> None:
         self.may_wait = may_wait
+        self._lookup_timeout_s = lookup_timeout_s
         self.is_offline, self.is_full = is_offline, False
         self.failed = trio.Event()  # the node must connect again
         self._online = trio.Event()
@@ -102,6 +105,28 @@ class HardMount:
         except Unavailable as error:
             log.warning("%s; a call gets EIO", error)
             raise FsError(errno.EIO, str(error)) from None
+
+    async def look[*Arguments, T](
+        self, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments
+    ) -> T:
+        """Like `ask` for a lookup or a listing, which begins again after any error of etcd.
+
+        For example, etcd is compacted between two pages of a listing, or is too full for the recall of a log.
+        """
+        until_s, is_logged = trio.current_time() + self._lookup_timeout_s, False
+        while True:
+            try:
+                return await self._repeat(request, *arguments)
+            except BadRecord:
+                raise
+            except EtcdError as error:
+                if is_reconnecting.get() or trio.current_time() >= until_s:
+                    log.warning("%s; a call gets EIO", error)
+                    raise FsError(errno.EIO, str(error)) from None
+                if not is_logged:
+                    log.warning("%s; a lookup waits", error)
+                    is_logged = True
+            await trio.sleep(CHECK_S)
 
     async def _repeat[*Arguments, T](
         self, request: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments

@@ -10,6 +10,7 @@ Invariants:
 - A log to which this node has the right is not read. That of another node is recalled before a program sees it.
 """
 
+import contextlib
 import errno
 import stat
 from collections.abc import Collection, Iterable, Mapping
@@ -21,6 +22,7 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.database import FIRST_COOKIE
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
+from replicator.cluster.etcd import EtcdError
 from replicator.cluster.names.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
@@ -100,7 +102,7 @@ class NameReader:
             places = [place for place in vacated if place[0] == directory]
             if not places:
                 return
-            await self._access.ask(self._read_keys, list(map(name_key, places)))
+            await self._access.look(self._read_keys, list(map(name_key, places)))
             for place in places:
                 vacated.pop(place, None)
 
@@ -115,7 +117,7 @@ class NameReader:
                     return found
             elif self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino):
                 return found
-        return await self._access.ask(self._look_up_in_etcd, parent, (directory, name), request)
+        return await self._access.look(self._look_up_in_etcd, parent, (directory, name), request)
 
     async def _look_up_in_etcd(self, parent: int, place: Place, request: int) -> Attr | None:
         if not await self._read(place[0], place, recalls=bool(request)):
@@ -311,7 +313,7 @@ class NameReader:
 
     async def open_directory(self, node: int, request: int = 0) -> None:
         """Reads a directory that is being opened. Raises FsError ESTALE if the path leads elsewhere now."""
-        await self._access.ask(self._open_directory, node, request)
+        await self._access.look(self._open_directory, node, request)
 
     async def _open_directory(self, node: int, request: int) -> None:
         directory = self._inodes.ino(node)
@@ -355,8 +357,9 @@ class NameReader:
             return
 
         async def read() -> None:
-            await self._access.ask(self.read_inode, ino)
-            self._note_time(self._read_s, [ino], trio.current_time())
+            with contextlib.suppress(EtcdError):  # an error would also fail each path through it
+                await self.read_inode(ino)
+                self._note_time(self._read_s, [ino], trio.current_time())
 
         await self._access.unless_offline(read)
 

@@ -103,7 +103,7 @@ class Scans:
             return await self._reader.look_up(parent, name, request), False
         top, search = scanned
         if not self._is_ahead(search, directory) and search.is_worth_reading():
-            await self._access.ask(self._read_ahead, search, top, directory, name)
+            await self._access.look(self._read_ahead, search, top, directory, name)
         search.visited[directory] = None
         attr = self._inodes.index.lookup(directory, name)
         is_early = (

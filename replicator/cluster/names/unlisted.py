@@ -3,7 +3,7 @@
 The record of a directory says how much of it etcd has (replicator.cluster.names.records.UNLISTED_MARK).
 
 Invariants:
-- A name in an unlisted directory is missing only if the store has said so. Without an answer, the call gets EIO.
+- A name in an unlisted directory is missing only if the store has said so. Without an answer, the call waits.
 - Marks only weaken. So an outdated record causes a needless question, but never a wrong answer.
 - A directory that was made in the mount has no mark, and costs nothing here.
 """

@@ -132,12 +132,16 @@ def test_a_timeout_that_the_user_has_set_gives_no_old_bytes():
     play(story, read_timeout_s=20)
 
 
-def test_calls_end_if_the_quorum_has_died_for_good():
+def test_only_lookups_wait_if_the_quorum_has_died():
     async def story(cluster, a, b):
+        fh = await b.open("model.pt")
+        b.append(fh, b"weights")
         a.kill()
         cluster.etcd.is_up = False
         with trio.fail_after(120):
-            assert await errno_of(b.stat("latest")) == errno.EIO
+            assert await errno_of(b.close_file(fh)) == errno.EIO
+        with pytest.raises(trio.TooSlowError), trio.fail_after(200):
+            await b.stat("latest")
         assert await members_of(b) == ("ab", "a")
 
     play(story)

@@ -200,7 +200,7 @@ def test_credentials_expire_during_a_multipart_upload(
 
 
 @pytest.mark.timed
-def test_node_can_save_while_the_store_is_unreachable(
+def test_a_timeout_fails_calls_that_need_the_store(
     own: Callable[..., S3Mount], rgw: Rgw, proxy: FaultProxy
 ) -> None:
     bucket = Bucket(rgw)
@@ -208,25 +208,16 @@ def test_node_can_save_while_the_store_is_unreachable(
     bucket.put("run/step_1/model", b"older")
     proxy.refuse()
     node = own(bucket=bucket, read_timeout_s=1.0)
-    step, data = node.path / "run" / "step_2", os.urandom(SMALL_BYTES)
-    began_s = time.monotonic()
-    (node.path / "run").mkdir()
-    (node.path / "run" / "tmp").mkdir()
-    (node.path / "run" / "tmp" / "model.new").write_bytes(data)
-    (node.path / "run" / "tmp" / "model.new").rename(node.path / "run" / "tmp" / "model")
-    (node.path / "run" / "tmp").rename(step)
-    assert os.listdir(node.path / "run") == ["step_2"]
-    assert (step / "model").read_bytes() == data
-    assert time.monotonic() - began_s < DEADLINE_S
     began_s = time.monotonic()
     with pytest.raises(OSError, match="Input/output error"):  # never "no such file"
         (node.path / "latest").read_bytes()
     with pytest.raises(OSError, match="Input/output error"):
         open(node.path / "latest", "a")  # noqa: SIM115
+    with pytest.raises(OSError, match="Input/output error"):
+        (node.path / "run").mkdir()
     assert time.monotonic() - began_s < DEADLINE_S
     proxy.listen()
     node.wait_durable()
     assert (node.path / "latest").read_bytes() == b"run/step_1"
-    assert sorted(os.listdir(node.path / "run")) == ["step_1", "step_2"]
+    assert sorted(os.listdir(node.path / "run")) == ["step_1"]
     assert (node.path / "run" / "step_1" / "model").read_bytes() == b"older"
-    assert node.stored(step / "model") == data

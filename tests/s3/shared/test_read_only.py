@@ -80,7 +80,7 @@ def test_directory_that_replaces_a_listed_file_is_found(tmp_path) -> None:
     run(main)
 
 
-def test_reader_keeps_known_files_during_an_outage(tmp_path, monkeypatch) -> None:
+def test_reader_gives_no_old_answer_during_an_outage(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(following_catalog, "FRESH_S", 0.0)
     store = filled({"d/known": b"1"})
 
@@ -89,10 +89,10 @@ def test_reader_keeps_known_files_during_an_outage(tmp_path, monkeypatch) -> Non
         async with node.running():
             assert await node.names("d") == ["known"] and await node.read("d/known") == b"1"
             store.plan.fail(times=-1, error=StoreRefused("denied"))
-            assert await node.names("d") == ["known"] and await node.read("d/known") == b"1"
-            with pytest.raises(FsError) as raised:
-                await node.find("d/unknown")
-            assert raised.value.errno == errno.EIO
+            for path in ("d/known", "unknown"):
+                with pytest.raises(FsError) as raised:  # this node has a timeout
+                    await node.find(path)
+                assert raised.value.errno == errno.EIO
         node.close()
 
     run(main)

@@ -28,7 +28,9 @@ class DiscoveryNode(DurableNode):
     ) -> None:
         settings = Settings()
         force_setattr(settings, "read_timeout_s", timeout_s)  # may be less than users can set
-        super().__init__(directory, store, settings=settings, **fields)
+        super().__init__(
+            directory, store, settings=settings, given=frozenset(["read_timeout_s"]), **fields
+        )
         self.catalog = self.parts.bucket
         self.begun = self.catalog.begin()
         self.fetcher = self.cache.fetcher

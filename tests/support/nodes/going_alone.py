@@ -60,4 +60,4 @@ def go_alone_when_cut(node, model):
         alone = {"change": change, "_look_up_in_etcd": look_up, "_open_directory": open_directory}
         return await alone[request.__name__](*arguments) if request.__name__ in alone else None
 
-    access.ask = ask
+    access.ask = access.look = ask

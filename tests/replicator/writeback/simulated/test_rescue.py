@@ -65,6 +65,43 @@ def test_the_shards_of_all_nodes_meet_in_one_folder(seed):
     run(story, seed=seed, has_store=True)
 
 
+def test_a_symlink_follows_its_save():
+    async def story(cluster):
+        node = await cluster.add()
+        await node.symlink("/data", "data")
+        await node.symlink("step_1.pt", "latest")
+        await node.ask("wait")
+        node.cut(STORE)
+        await node.write("step_2.pt", WEIGHTS)
+        await node.symlink("step_2.pt", "latest.tmp")
+        await node.rename("latest.tmp", "latest")
+        await lose_etcd(cluster, {})
+        assert (await node.umount()).rescued_files == 2
+        own, rescued = stored(cluster)
+        assert own == {"data": b"/data", "latest": b"step_1.pt"}
+        assert rescued == {"step_2.pt": WEIGHTS, "latest": b"step_2.pt"}
+
+    run(story, has_store=True)
+
+
+def test_a_replaced_machine_rescues_its_files():
+    async def story(cluster):
+        _, old, _ = [await cluster.add(name) for name in "abc"]
+        old.cut(STORE, PEERS)
+        await old.write("run/model.pt", WEIGHTS)
+        old.cut()
+        await cluster.sleep(30)
+        await cluster.add("b")
+        old.heal()
+        await cluster.sleep(30)
+        assert "ckptfs umount --discard" in str(old.parts.cluster.health.warnings())
+        answer = await old.ask("drain", confirm=True)
+        assert (answer.unsaved, answer.rescued_files) == ([], 1)
+        assert stored(cluster) == ({}, {"run/model.pt": WEIGHTS})
+
+    run(story, has_store=True)
+
+
 def test_a_replica_does_not_excuse_a_node():
     """The other holder may be dead, so the handover of a drain that has just lost etcd does not count."""
 
