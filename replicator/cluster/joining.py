@@ -6,7 +6,7 @@ Invariants:
   has node ids of both.
 - An arena belongs to one node of one cluster. Its inode numbers mean other files anywhere else.
 - No two live nodes have the same name.
-- No node joins while one of a release before 0.7.0 is alive.
+- No node joins while one of a release before 0.8.0 is alive.
 """
 
 import contextlib
@@ -91,7 +91,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
     except Unavailable:
         if identity is None:
             raise
-        return identity  # an offline node works alone, and rejoins when etcd is reachable
+        return identity  # its calls wait for etcd, and an unmount can rescue its files
     identity = Identity(me.cluster, cluster.cluster_id, me.node, incarnation, number)
     with index.transaction():
         state.set_identity(identity)
@@ -180,7 +180,7 @@ async def read_members(etcd: Etcd) -> dict[str, NodeRecord]:
 
 
 def is_too_old(record: NodeRecord) -> bool:
-    return not record.release or bool(re.match(r"0\.[2-6]\.", record.release))  # 0.1.0 names none
+    return not record.release or bool(re.match(r"0\.[2-7]\.", record.release))  # 0.1.0 names none
 
 
 def describe_old_nodes(members: Mapping[str, NodeRecord], me: str) -> str:
@@ -191,7 +191,7 @@ def describe_old_nodes(members: Mapping[str, NodeRecord], me: str) -> str:
     others = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
     return (
         f"node {names[0]}{others} runs ckptfs {members[names[0]].release or '0.1.0'}, which does not work with this "
-        "release: upgrade such nodes to 0.7.0 first, or unmount all nodes"
+        "release: upgrade such nodes to 0.9.0 first (docs/changelog.md), or unmount all nodes"
     )
 
 

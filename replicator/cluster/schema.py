@@ -170,8 +170,6 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     # the part of `arena_bytes` and `used_bytes` that is on a local disk; other nodes place replicas by the totals
     disk_bytes: int = 0
     disk_used_bytes: int = 0
-    last_tag: int = 0  # of the messages that it knows; nodes of 0.7.0 send it no later one
-    recalls_rights: bool = False  # to logs; nodes of 0.7.0 do not
     is_cold: bool = False  # its arena is new, and no job has saved or loaded a checkpoint yet
 
 

@@ -167,7 +167,7 @@ def test_checkpoint_that_the_release_held_comes_back(site, how):
     save_all(ranks, 3, finishes=False)
     Patched().save([rank.path for rank in ranks], 3, finishes=False)
     Numbered().finish(ranks[0].path / Numbered.name, 3)
-    for commit in (RELEASE_0_4, RELEASE_0_7):
+    for commit in (RELEASE_0_4, RELEASE_0_7, PREVIOUS):
         for name in "abc":
             cluster.restart(name, commit)
     for name in "abc":
@@ -256,8 +256,9 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
     b.run("wait")
     train()
     assert not (site.store / "linked/latest").is_symlink()
-    for name in order:
-        cluster.restart(name, RELEASE_0_7)
+    for commit in (RELEASE_0_7, PREVIOUS):
+        for name in order:
+            cluster.restart(name, commit)
     with job(b, c, "run"):
         for name in order:
             cluster.restart(name)
@@ -282,7 +283,7 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", ["f8ffdca", only_long(RELEASE_0_4), only_long("ffa58dc")])
+@pytest.mark.parametrize("commit", [RELEASE_0_7, only_long(RELEASE_0_4), only_long("ffa58dc")])
 def test_nodes_of_an_old_release_are_refused(site, commit):
     cluster, problem = Cluster(site), f"runs ckptfs {VERSIONS[commit]}, which does not work"
     cluster.start("n")

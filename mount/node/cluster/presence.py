@@ -11,7 +11,6 @@ from mount.node.cluster.names import ClusterNames
 from mount.node.cluster.replicas import ClusterReplicas
 from mount.node.core import Core
 from replicator.cluster.schema import NodeRecord
-from replicator.cluster.transport.messages import LAST_TAG
 
 STALE_LEASES = 2  # then the records of an earlier cluster on the same etcd have expired
 
@@ -59,8 +58,6 @@ class Presence:
             settled_ns=max(metadata.settled_ns, granted_ns) if is_settled else 0,
             lease=self._names.membership.lease,
             keeps_port=self._core.resources.keeps_port,
-            last_tag=LAST_TAG,
-            recalls_rights=True,
             rules=access.rules.own_fingerprint,
             arena_bytes=space.size_bytes + disk_bytes,
             used_bytes=space.used_bytes // step * step + disk_used_bytes,

@@ -10,7 +10,6 @@ Invariants:
 - It removes the mark only after it has stopped using the right, has published all closes, and the kernel's cache of the
   path has expired.
 - The index has a note of each right that etcd may have, so the next worker gives it up.
-- No right exists beside a node of a release that does not recall them.
 """
 
 import contextlib
@@ -161,9 +160,7 @@ class LogRights:
         return (membership.lease, settled_ns) if is_member and settled_ns else None
 
     def _may_have_rights(self) -> bool:
-        members = self._membership.members.values()
-        is_allowed = not self._waits and all(member.recalls_rights for member in members)
-        return is_allowed and self._term() is not None
+        return not self._waits and self._term() is not None
 
     def _is_usable(self, right: _Right) -> bool:
         return not right.is_ending and right.term is not None and right.term == self._term()

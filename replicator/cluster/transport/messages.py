@@ -7,8 +7,8 @@ Invariants:
   the memory of two messages at most.
 - Both sides begin with Hello. Then the client sends one request at a time, and the server answers it. If that is not
   possible, the client closes the connection, so an answer always belongs to the last request.
-- A new message gets the next tag. A node publishes its LAST_TAG, and gets no later message: it would close the
-  connection. Release 0.7.0 knows all tags up to 31. The gaps are tags of older releases, and stay unused.
+- A new message gets the next tag, and goes only to nodes whose release knows it: others would close the connection.
+  The gaps are tags of older releases, and stay unused.
 
 A frame consists of MAGIC, the length of the message, its XXH3-64 checksum, and the message (msgpack). After a Chunk
 follow the bytes that it announces.
@@ -16,7 +16,7 @@ follow the bytes that it announces.
 
 import enum
 import struct
-from typing import Annotated, cast, get_args
+from typing import Annotated, cast
 
 import msgspec
 import xxhash
@@ -124,10 +124,7 @@ class Hello(Message, frozen=True, tag=1):
 
 
 class Refusal(Message, frozen=True, tag=2):
-    """Rejects the client. *retry*: it may succeed later.
-
-    A node of 0.7.0 sends it in place of a Rejection while it has no record of the client.
-    """
+    """Rejects the client in place of a Hello. *retry* is always false, but release 0.9.0 requires the field."""
 
     reason: _Text
     retry: bool
@@ -397,9 +394,6 @@ _decoder = msgspec.msgpack.Decoder(AnyMessage)
 
 def tag_of(kind: type[Message]) -> int:
     return cast(int, kind.__struct_config__.tag)
-
-
-LAST_TAG = max(map(tag_of, get_args(AnyMessage)))
 
 
 def encode(message: AnyMessage) -> bytes:

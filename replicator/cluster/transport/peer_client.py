@@ -180,7 +180,7 @@ class PeerConnection:
         while (answer := take_message(self._received)) is None:
             self._received += self._buffer[: self._receive(self._buffer, deadline_s)]
         if not isinstance(answer, messages.Chunk):
-            if sink is not None and not isinstance(answer, messages.Refusal | messages.Rejection):
+            if sink is not None and not isinstance(answer, messages.Rejection):
                 raise ProtocolError(f"unexpected answer: {type(answer).__name__}")
             return answer, memoryview(b"")
         if sink is None and isinstance(answer, messages.LongChunk):
@@ -519,8 +519,6 @@ class PeerClient:
         finally:
             if is_probe:
                 self._probing.discard(node)
-        if isinstance(answer, messages.Refusal):
-            raise (StoreFailed if answer.retry else ObjectMissing)(answer.reason)
         if isinstance(answer, messages.Rejection):
             raise _ERRORS[answer.kind](answer.reason)
         return answer, body

@@ -141,7 +141,6 @@ class SimulatedNode(Node):
             self.record = NodeRecord(
                 f"{HOST}:{port}", self.name, arena_bytes=1 << 40, arena=self.number,
                 release=mount.VERSION,
-                last_tag=messages.LAST_TAG,
             )  # fmt: skip
             self._lease = await leases.grant(LEASE_S)
             await leases.txn(Txn().put(node_key(self.name), encode(self.record), self._lease))

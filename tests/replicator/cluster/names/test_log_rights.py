@@ -10,7 +10,6 @@ import itertools
 import os
 import random
 
-import msgspec
 import pytest
 import trio
 
@@ -247,7 +246,7 @@ def test_appends_ask_etcd_only_now_and_then():
     run(story)
 
 
-@pytest.mark.parametrize("use", ["seldom", "synced", "no log", "linked", "beside 0.7.0"])
+@pytest.mark.parametrize("use", ["seldom", "synced", "no log", "linked"])
 def test_other_uses_get_no_right(use):
     async def story(cluster):
         _, b, c = await three_nodes(cluster)
@@ -255,11 +254,6 @@ def test_other_uses_get_no_right(use):
         await append(b, path, b"first\n")
         if use == "linked":
             await b.link(LOG, "run/other.log")
-        if use == "beside 0.7.0":
-            presence = c.parts.cluster.names.membership._local
-            record = msgspec.structs.replace(presence.describe(), recalls_rights=False)
-            c.parts.cluster.names.membership._local = _Describing(record, presence)
-            await cluster.sleep(LEASE_S)
         for _ in range(6):
             await cluster.sleep(KEEP_S + 1 if use == "seldom" else 0.05)
             fh = await b.open(path, os.O_APPEND)
@@ -270,11 +264,6 @@ def test_other_uses_get_no_right(use):
             assert not rights_of(b)
 
     run(story)
-
-
-class _Describing:
-    def __init__(self, record, presence):
-        self.describe, self.members_changed = lambda: record, presence.members_changed
 
 
 def test_lines_are_published_before_the_next_change_of_their_node():
