@@ -3,7 +3,7 @@
 Invariants:
 - A file counts as safe only if a node that stays, and that answers, has its current version. A dead node keeps its
   lease for a while.
-- Changes made while etcd was unreachable exist only on this node, even if other nodes have an older version.
+- Changes that are not restored in etcd yet exist only on this node, even if other nodes have an older version.
 - A file that is open for writing is never safe. A drain reports it, but does not wait for its close.
 - As soon as no node stays, rules delay no upload. Other nodes may begin to leave at any time during a drain.
 - If all nodes stop, they stay until the store has all changes, because the elected node needs the quorum of etcd.
@@ -97,7 +97,7 @@ class Handover:
         return found
 
     def has_waiting_change(self, ino: int) -> bool:
-        """Returns whether a file, or a directory above it, was changed here without etcd. No other node knows that."""
+        """Returns whether a file, or a directory above it, has a change that etcd lacks. No other node knows that."""
         cache, index = self._metadata.cache, self._metadata.index
         places = list(index.names(ino)) if len(cache) else []
         for parent, name in places:

@@ -153,7 +153,7 @@ def store_status(node: Node) -> StoreStatus | None:
 
 
 class ClusterStatus(CacheStatus):
-    """The section "cluster". *waiting*: the changes that were made without etcd, and are not published yet."""
+    """The section "cluster". *waiting*: the changes that this node still has to restore in etcd."""
 
     name: str
     node: str

@@ -334,7 +334,7 @@ class RecordCache:
         if key.startswith(b"name/"):
             self.forget_listing(place_of(key)[0])
 
-    # changes while etcd is unreachable
+    # changes that etcd lacks: it has lost them, or release 0.9.0 or an earlier one has made them without etcd
 
     def _count_waiting(self) -> None:
         self._waiting = int(self._one("SELECT count(*) FROM before"))
@@ -400,19 +400,11 @@ class RecordCache:
         rows = self._db.execute("SELECT key,value FROM before WHERE ino=?", (ino,))
         return {place_of(key): decode(key, value) for key, value in rows}
 
-    def settle(self, found: list[Found], upto: int) -> list[tuple[bytes, Any]]:
-        """Replaces changed keys by their values in etcd, unless they were changed here again after the change *upto*.
-
-        Returns the keys that follow etcd again, and their values.
-        """
+    def settle(self, found: list[Found]) -> list[tuple[bytes, Any]]:
+        """Replaces changed keys by their values in etcd. Returns these keys, and their values."""
         done = []
         for key, value, revision, as_of in found:
             decoded = _decode(key, value)
-            if (self._one("SELECT seq FROM before WHERE key=?", key) or 0) > upto:
-                if value is not None:  # else keep the old value, to detect the removal later
-                    row = value, _ino_of(decoded), key
-                    self._db.execute("UPDATE before SET value=?,ino=? WHERE key=?", row)
-                continue
             self._db.execute("DELETE FROM before WHERE key=?", (key,))
             self._set(key, value, decoded, revision, as_of)
             done.append((key, decoded))

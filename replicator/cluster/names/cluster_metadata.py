@@ -360,7 +360,7 @@ class ClusterMetadata:
         Raises EtcdError, FsError.
         """
         await self.transactions.claim()
-        while len(self.cache):
+        if len(self.cache):
             await self.settler.run()
 
     async def _publish_leftovers(self) -> None:

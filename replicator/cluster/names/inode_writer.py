@@ -212,7 +212,7 @@ class InodeWriter:
         """Returns whether an inode has no name left in etcd."""
         ino = self._inodes.ino(node)
         known = self._cache.get(where_key(ino))
-        # after an outage, another node may have created a file again that was deleted here
+        # a restore of etcd can bring back a file that was deleted here
         return known is not None and known.value is None and not self._cache.places(ino)
 
     def _is_fenced(self, node: int, found: Record | None) -> bool:

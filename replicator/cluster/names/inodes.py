@@ -243,7 +243,7 @@ class Inodes(ChangeRecorder):
             self._uploads.note_attributes(before, now)
 
     def merge_directory(self, merged: InodeNumber, ino: InodeNumber) -> None:
-        """Replaces the directory *merged* by *ino*: after an outage, two directories with one name were merged."""
+        """Replaces the directory *merged* by *ino*: after a restore, two directories with one name were merged."""
         if self.ino(self.node(ino)) == merged:
             return
         self._node_ids.merge(merged, ino)

@@ -16,7 +16,7 @@ from replicator.cluster.names.versions import age_s
 log = logging.getLogger("ckptfs.logs")
 
 TWO_WRITERS = (
-    "two nodes wrote to it in mode 'w' or while etcd was unreachable, and the later version replaced the other; "
+    "two nodes wrote to it in mode 'w' or during a restore of etcd, and the later version replaced the other; "
     "use mode 'a', or give each node its own log"
 )
 TWO_EDITORS = (

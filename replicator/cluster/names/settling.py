@@ -147,7 +147,6 @@ class Settler:
         # directories of this node, and those that replace them
         self._merged: dict[InodeNumber, InodeNumber] = {}
         self._waiting: set[InodeNumber] = set()
-        self._keys: set[bytes] = set()  # that this run settles
         self._mtimes_ns: dict[InodeNumber, int] = {}  # before this run changes them
         self._is_last_try = False
         self.conflicts = 0
@@ -157,13 +156,12 @@ class Settler:
         self._created: set[InodeNumber] = set()  # directories
 
     async def run(self) -> None:
-        """Settles the changes that wait now. Changes made during the run may remain.
+        """Settles all changes that wait. No further one can arise meanwhile, because calls wait.
 
         Raises EtcdError, HolderIsSilent, and FsError EAGAIN if other nodes keep changing the same names. All changes
         then still wait.
         """
-        upto, keys = self._cache.sequence, self._cache.changed_keys()
-        self._merged, self._keys = {}, set(keys)
+        keys, self._merged = self._cache.changed_keys(), {}
         waiting = self._changed_inodes(keys)
         self._waiting = set(waiting)
         attrs = ((ino, self._inodes.index.attr_by_number(ino)) for ino in waiting)
@@ -173,12 +171,12 @@ class Settler:
             deferred = [ino for ino in waiting if not await self._try(ino)]
             self._is_last_try = len(deferred) == len(waiting)
             waiting = deferred
-        await self._accept_results(sorted(self._keys), upto)
+        await self._accept_results(keys)
 
     async def _try(self, ino: InodeNumber) -> bool:
         """Settles one inode; returns whether that is done."""
         if ino not in self._waiting:
-            return True  # it was settled with another one; later changes follow in the next run
+            return True  # it was settled with another one
         try:
             done = await self._transactions.change(
                 EtcdAnswers(), lambda view: self._settle(view, ino)
@@ -252,7 +250,7 @@ class Settler:
         return self._created | self._group.keys()
 
     def _successors(self, member: SettledInode) -> list[InodeNumber]:
-        """Returns the files that have replaced a file here. They join this run, also if they are newer than it."""
+        """Returns the files that have replaced a file here."""
         found: list[InodeNumber] = []
         for place in () if member.change.is_dir else member.before:
             if place in member.stay or not self._cache.has_changed(name_key(place)):
@@ -260,8 +258,6 @@ class Settler:
             record = self._cache.name(place)
             if record is not None and not record.is_dir:
                 found.append(record.ino)
-                keys = where_key(record.ino), *map(name_key, self._cache.places(record.ino))
-                self._keys.update(filter(self._cache.has_changed, keys))
         return found
 
     def _is_own(self, view: View, key: bytes) -> bool:
@@ -401,7 +397,7 @@ class Settler:
         self._created.add(ino)
         return ino
 
-    async def _accept_results(self, keys: list[bytes], upto: int) -> None:
+    async def _accept_results(self, keys: list[bytes]) -> None:
         """Replaces the changed keys here by their values in etcd."""
         found = await self._transactions.read({*keys, *map(where_key, self._merged)})
         existing = {key for key, value, _, _ in found if value is not None}
@@ -416,5 +412,5 @@ class Settler:
             for merged, ino in self._merged.items():
                 if where_key(merged) not in existing:
                     self._inodes.merge_directory(merged, ino)
-            self._inodes.apply(self._cache.settle(found, upto))
+            self._inodes.apply(self._cache.settle(found))
             self._cache.forget_listings()

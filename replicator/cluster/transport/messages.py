@@ -16,7 +16,7 @@ follow the bytes that it announces.
 
 import enum
 import struct
-from typing import Annotated, cast
+from typing import Annotated
 
 import msgspec
 import xxhash
@@ -390,10 +390,6 @@ AnyMessage = (
     | Rejection | FetchRange | LongChunk | WhoHasBlocks | ReadBlocksFrom | Question
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(AnyMessage)
-
-
-def tag_of(kind: type[Message]) -> int:
-    return cast(int, kind.__struct_config__.tag)
 
 
 def encode(message: AnyMessage) -> bytes:

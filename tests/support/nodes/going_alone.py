@@ -5,6 +5,8 @@ import errno
 import random
 from unittest import mock
 
+import trio
+
 from fs.errors import FsError
 from replicator.cluster.etcd import Unavailable
 from replicator.cluster.names.records import Unknown, View, name_key, names_head
@@ -23,7 +25,18 @@ def go_alone_when_cut(node, model):
         with hard_mount.reconnecting():
             await access.listings.learn(await peers.read(keys, lists=True))
 
+    settle, settling = metadata.settler.run, trio.Lock()
+
+    async def settle_alone():
+        """Today's settler finds these changes in the database, so none arrives while it runs."""
+        async with settling:
+            await settle()
+
     async def change(_, decide, op):
+        async with settling:
+            return await change_alone(decide, op)
+
+    async def change_alone(decide, op):
         while True:
             view = View(inodes.get)
             try:
@@ -60,4 +73,5 @@ def go_alone_when_cut(node, model):
         alone = {"change": change, "_look_up_in_etcd": look_up, "_open_directory": open_directory}
         return await alone[request.__name__](*arguments) if request.__name__ in alone else None
 
+    metadata.settler.run = settle_alone
     access.ask = access.look = ask

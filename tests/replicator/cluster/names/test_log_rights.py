@@ -249,7 +249,7 @@ def test_appends_ask_etcd_only_now_and_then():
 @pytest.mark.parametrize("use", ["seldom", "synced", "no log", "linked"])
 def test_other_uses_get_no_right(use):
     async def story(cluster):
-        _, b, c = await three_nodes(cluster)
+        _, b, _ = await three_nodes(cluster)
         path = "run/tokens.bin" if use == "no log" else LOG
         await append(b, path, b"first\n")
         if use == "linked":

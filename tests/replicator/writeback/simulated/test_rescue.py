@@ -93,8 +93,8 @@ def test_a_replaced_machine_rescues_its_files():
         await cluster.sleep(30)
         await cluster.add("b")
         old.heal()
-        await cluster.sleep(30)
-        assert "ckptfs umount --discard" in str(old.parts.cluster.health.warnings())
+        warnings = old.parts.cluster.health.warnings
+        await cluster.until(lambda: "ckptfs umount --discard" in str(warnings()))
         answer = await old.ask("drain", confirm=True)
         assert (answer.unsaved, answer.rescued_files) == ([], 1)
         assert stored(cluster) == ({}, {"run/model.pt": WEIGHTS})
