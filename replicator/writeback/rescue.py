@@ -228,7 +228,7 @@ class Rescue:
         return [
             (path, attr)
             for (node,) in rows
-            if index.node_ids.ino(node) >> NUMBER_BITS == self._identity.number
+            if int(index.node_ids.ino(node)) >> NUMBER_BITS == self._identity.number
             and (attr := index.attr(node))
             and stat.S_ISLNK(attr.mode)
             for path in filter(self._may_upload, paths.current_keys(node))

@@ -4,7 +4,6 @@ Invariants:
 - A change records all keys on which the decision is based (replicator.cluster.names.records.View). It is applied only
   if they have not changed; otherwise it is decided again. So there are no locks, and each function reads as on a single
   machine.
-- Each change can be applied to etcd, or to the local tables while etcd is unreachable.
 - Two renames cannot create a loop of directories: moving one requires every directory up to the root to stay where it
   is.
 - The transaction that changes or deletes a file also notifies the nodes that store it.
@@ -50,7 +49,7 @@ class Namespace:
         self, me: NodeId, remembered: Callable[[InodeNumber], tuple[Place, Record] | None]
     ) -> None:
         self._node, self._arena = me
-        self.remembered = remembered
+        self._remembered = remembered
 
     # steps of changes
 
@@ -61,7 +60,7 @@ class Namespace:
         names = view.where(record.ino)
         if place not in names:  # read at different times
             raise Unknown([name_key(place), where_key(record.ino)])
-        # during an outage, this node may know that another file got a name after `where` was read
+        # this node may know that another file got a name after `where` was read
         return [
             each
             for each in names
@@ -161,7 +160,7 @@ class Namespace:
         """Creates a directory again that others have removed, because a file in it was closed."""
         if directory == ROOT_NUMBER or view.exists(directory):
             return
-        remembered = self.remembered(directory)
+        remembered = self._remembered(directory)
         if remembered is None:
             raise not_found("the directory has been removed")
         place, record = remembered[0], replace(remembered[1], target=None)

@@ -42,9 +42,6 @@ class Follower(Protocol):
     @property
     def needs_all_names(self) -> bool: ...
 
-    @property
-    def is_offline(self) -> bool: ...
-
 
 class Trimmer:
     """Trims the tables of *inodes*."""
@@ -148,7 +145,7 @@ class Trimmer:
 
     async def _check_directories(self) -> None:
         """Reads some directories again, because nothing else may show their removal. Raises EtcdError, FsError."""
-        if self._follower.needs_all_names or self._follower.is_offline:
+        if self._follower.needs_all_names:
             return
         found = self._cache.named_directories(self._checked, DIRECTORIES_CHECKED)
         self._checked = max(found) if len(found) == DIRECTORIES_CHECKED else NO_INODE
