@@ -99,7 +99,7 @@ def test_read_outwaits_only_silence(error, is_known):
             await node.ask("wait")
             await node.ask("evict", "data/tokens")
         end_s = pause(cluster, error)
-        if error is None:
+        if error is None or not is_known:  # the lookup outwaits errors too
             assert await node.read("data/tokens") == DATA and trio.current_time() >= end_s
         else:
             with pytest.raises(OSError, match=rf"Errno {errno.EIO}\b"):
