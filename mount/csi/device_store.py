@@ -169,7 +169,7 @@ class DeviceStore:
         if not self._is_used() or self._run.mountpoint() != self._mountpoint:
             self._drop_device()
         elif self._waiting_room is not None:
-            self._waiting_room.end_signalled()
+            self._waiting_room.end_waits()
         elif self._is_late and not self._run.is_live():
             log.error("no daemon for %.0f s; read the log of the node's ckptfs pod", self._limit_s)
             if self._format != SHARED_FORMAT:

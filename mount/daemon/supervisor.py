@@ -470,9 +470,10 @@ class Supervisor:
             if (settings := self.rejoin.tick(now_s)) is not None:
                 self.rejoin, self.restarts.config = None, settings
                 self.agent.begin_again(settings, now_s)
-                self._take_over(now_s)
+                self.retry_at_s = now_s
         elif worker is None:
-            if self.retry_at_s is not None and now_s >= self.retry_at_s:
+            is_due = self.retry_at_s is not None and now_s >= self.retry_at_s
+            if is_due and not self.agent.is_starting:
                 self._take_over(now_s)
         elif self.start_deadline_s is not None:
             if now_s > self.start_deadline_s:
@@ -486,23 +487,25 @@ class Supervisor:
         """Lets calls wait there if no worker will answer soon, and tells commands and the log why."""
         is_late = self._dead_s(now_s) > self.config["give_up_s"]
         if self.waiting_room is None and self.pool.active is None and (self.loss or is_late):
-            self.waiting_room = WaitingRoom(
-                self.device_fd,
-                self.epoll,
-                self.run_dir,
-                self.target,
-                errno.ESTALE if self.loss else errno.EIO,
-                fails_all=not self.loss and self._is_given("give_up_s"),
-            )
+            code, limit_s = errno.EIO, 0.0 if self._is_given("give_up_s") else math.inf
+            if self.loss:
+                is_limited = self._is_given("read_timeout_s")
+                code, limit_s = (
+                    errno.ESTALE,
+                    self.config["read_timeout_s"] if is_limited else math.inf,
+                )
+            mount = self.device_fd, self.epoll, self.run_dir, self.target
+            self.waiting_room = WaitingRoom(*mount, code, limit_s)
         if self.waiting_room is not None:
-            self.waiting_room.end_signalled()
+            self.waiting_room.end_waits()
             self._note_problem(self.waiting_room.describe())
 
     def _note_problem(self, calls: str) -> None:
-        why = f"cannot start a worker; see {self.run_dir / 'log'}"
+        log_path = self.run_dir / "log"
+        why = f"cannot start a worker; see {log_path}"
         if self.loss:
             reason = self.rejoin and self.rejoin.reason
-            why = f"{self.loss}; {reason or 'this node joins the cluster that has the store now'}"
+            why = f"{self.loss}; {reason or f'this node joins the next cluster; see {log_path}'}"
         if (problem := f"{calls}: {why}") != self.problem:
             log.error("%s", problem)
             self.problem = problem

@@ -275,6 +275,7 @@ def main() -> None:
         on_progress = functools.partial(link.send, type="opening")
         # the mount has stayed, but its arena has never served it
         is_new_arena = earlier is not None and not table.init_request
+        arguments["take_over"] &= not is_new_arena
         if fresh := message["fresh"] or is_new_arena:
             _prepare_formats(arguments, on_progress)
         resources, access = open_resources(

@@ -33,6 +33,7 @@ class AgentProcess:
         self.is_wanted = bool(settings.get("state_dir"))
         self._agent: Worker | None = None
         self._start_after_s = 0.0
+        self.is_starting = False  # for the next cluster, whose etcd workers cannot use yet
         self.loss = ""  # why the node's cluster no longer has the store
 
     def start(self, *, is_first: bool) -> Worker:
@@ -41,7 +42,7 @@ class AgentProcess:
         passed = ("state_dir", "run_dir", "mountpoint", "is_new", "is_job", "is_patient")
         arguments = {key: self._settings[key] for key in passed} | {
             "settings": self._settings["worker"]["settings"],
-            "is_first": is_first,
+            "is_first": is_first or self.is_starting,
             "link_fd": link.fileno(),
             "supervisor_pid": os.getpid(),
         }
@@ -61,6 +62,7 @@ class AgentProcess:
         """Replaces an agent that has exited."""
         messages = [] if self._agent is None else self._agent.receive()
         for message in messages or ():
+            self.is_starting &= message["type"] != "opened"
             if message.get("code") == STORE_LOST:
                 self.loss, self.is_wanted = message["error"], False
                 self._kill()
@@ -76,8 +78,9 @@ class AgentProcess:
 
     def begin_again(self, config: dict[str, Any], now_s: float) -> None:
         """Starts the agent for the next cluster, with the user's settings *config*."""
-        self._settings = self._settings | {"worker": {"settings": config}}
-        self.is_wanted, self._start_after_s = True, now_s
+        self._settings = self._settings | {"worker": {"settings": config}, "is_new": True}
+        self.is_wanted = self.is_starting = True
+        self._start_after_s = now_s
         self.tick(now_s)
 
     def stop(self) -> None:

@@ -8,12 +8,14 @@ Invariants:
 
 import contextlib
 import errno
+import math
 import os
 import select
 import stat
 import struct
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from fs.fuse import protocol
 from fs.fuse.pending_signals import has_ctrl_c, is_dying
@@ -23,7 +25,7 @@ from fs.types import ROOT_INO
 
 _FAILING = {protocol.FLUSH, protocol.FSYNC, protocol.STATFS, protocol.NOT_SAVED}
 _FAILING |= protocol.LOCAL | protocol.LOCKS
-_WITHOUT_CALLER = protocol.RELEASE, protocol.RELEASEDIR
+LISTED_PIDS = 10
 
 
 def _getattr_reply(unique: int, status: os.stat_result) -> bytes:
@@ -35,10 +37,18 @@ def _getattr_reply(unique: int, status: os.stat_result) -> bytes:
     )
 
 
+class _Call(NamedTuple):
+    """A request that waits. *thread*: 0 if it is in another PID namespace, or if none waits."""
+
+    request: bytes
+    thread: int
+    end_s: float
+
+
 class WaitingRoom:
     """Reads the device of the mount on *target* from its creation until `close`. *epoll* must watch *device_fd*.
 
-    Failing calls get the errno *code*. *fails_all*: the user has set a time limit, so no call waits. Raises OSError.
+    Failing calls get the errno *code*. *limit_s*: the user's limit for a wait, which then gives EIO. Raises OSError.
     """
 
     def __init__(
@@ -48,15 +58,14 @@ class WaitingRoom:
         run_dir: Path,
         target: str,
         code: int,
-        *,
-        fails_all: bool = False,
+        limit_s: float = math.inf,
     ) -> None:
         self._device_fd = device_fd
         self._epoll = epoll
         self._index_dir = run_dir / "index"
         self._code = code
-        self._fails_all = fails_all
-        self._waiting: dict[int, bytes] = {}  # by the number of the request
+        self._limit_s = limit_s
+        self._waiting: dict[int, _Call] = {}  # by the number of the request
         self._since = time.strftime("%H:%M:%S")
         root_fd = os.open(target, os.O_PATH | os.O_CLOEXEC)
         self._root = cached_fstat(root_fd)
@@ -72,8 +81,8 @@ class WaitingRoom:
         self._epoll.modify(self._device_fd, 0)
         if self._waiting and not self._resend():
             saved = SuspendedRequests(self._index_dir, fresh=False)
-            for unique, request in self._waiting.items():
-                if not saved.save(request):
+            for unique, call in self._waiting.items():
+                if not saved.save(call.request):
                     self._send(protocol.error_reply(unique, errno.EIO))
 
     def read_requests(self) -> bool:
@@ -88,28 +97,19 @@ class WaitingRoom:
                 if error.errno == errno.ENODEV:
                     return False
 
-    def end_signalled(self) -> None:
-        """Ends the calls of the threads that are being killed, or have got Ctrl-C. Call it regularly."""
-        for unique, thread in self._callers().items():
-            if is_dying(thread) or has_ctrl_c(thread):
+    def end_waits(self) -> None:
+        """Ends the calls that are late, and those of threads that are killed or have got Ctrl-C. Call it regularly."""
+        for unique, call in list(self._waiting.items()):
+            is_signalled = call.thread and (is_dying(call.thread) or has_ctrl_c(call.thread))
+            if is_signalled or time.monotonic() >= call.end_s:
                 del self._waiting[unique]
-                self._send(protocol.error_reply(unique, errno.EINTR))
+                self._send(protocol.error_reply(unique, errno.EINTR if is_signalled else errno.EIO))
 
     def describe(self) -> str:
         """Says since when calls wait, and whose."""
-        if self._fails_all:
-            return f"calls fail since {self._since}"
-        pids = ", ".join(map(str, sorted(set(self._callers().values()))[:10]))
-        return f"calls wait since {self._since}" + (f" (pid {pids})" if pids else "")
-
-    def _callers(self) -> dict[int, int]:
-        """Returns the thread of each request for which a visible thread waits."""
-        return {
-            unique: thread
-            for unique, request in self._waiting.items()
-            if (thread := protocol.pid_of(request))
-            and protocol.REQUEST_HEADER.unpack_from(request)[1] not in _WITHOUT_CALLER
-        }
+        pids = sorted({call.thread for call in self._waiting.values()} - {0})[:LISTED_PIDS]
+        text = f"calls {'wait' if self._limit_s else 'fail'} since {self._since}"
+        return f"{text} (pid {', '.join(map(str, pids))})" if pids else text
 
     def _admit(self, request: bytes | memoryview) -> None:
         _, opcode, unique, node = protocol.REQUEST_HEADER.unpack_from(request)
@@ -118,10 +118,13 @@ class WaitingRoom:
         # The kernel checks permissions with this answer. It has no mode before its first GETATTR.
         if opcode == protocol.GETATTR and node == ROOT_INO and stat.S_IMODE(self._root.st_mode):
             self._send(_getattr_reply(unique, self._root))
-        elif opcode in _FAILING or self._fails_all:
+        elif opcode in _FAILING:
             self._send(protocol.error_reply(unique, self._code))
+        elif opcode in (protocol.RELEASE, protocol.RELEASEDIR):
+            self._waiting[unique] = _Call(bytes(request), 0, math.inf)
         else:
-            self._waiting[unique] = bytes(request)
+            end_s = time.monotonic() + self._limit_s
+            self._waiting[unique] = _Call(bytes(request), protocol.pid_of(request), end_s)
 
     def _resend(self) -> bool:
         """Asks the kernel to send all unanswered requests again. Returns whether it can."""

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -48,6 +49,7 @@ def begin(process, line):
 
 
 def result(process):
+    assert select.select([process.stdout], [], [], DEADLINE_S)[0], "the call still waits"
     return process.stdout.readline().strip()
 
 
@@ -135,6 +137,29 @@ def test_a_directory_outlasts_two_clusters(site, program):  # noqa: F811
             begin(inside, "open('../latest').read(), os.listdir(), os.getcwd()")
         assert result(inside) == repr((step, ["weights"], str(a.path / "run/step_1")))
         new.kill()
+
+
+@pytest.mark.long
+def test_a_node_founds_the_next_cluster_itself(site, program):  # noqa: F811
+    a = start_run(site)
+    inside, agent_pid = program(a.path / "run"), a.agent()["agent_pid"]
+    send([a], signal.SIGSTOP)
+    (b,) = site.start("b", "--take-over")
+    save(b, "run/latest", "2")
+    b.mount.cli("umount", str(b.path))
+    send([a], signal.SIGCONT)
+    os.kill(agent_pid, signal.SIGKILL)
+    wait_until(lambda: "calls wait" in a.mount.log(), "the news of the loss", 0.1)
+    assert evaluate(inside, "open('latest').read()") == "2"
+    save(a, "run/latest", "3")
+    site.await_stored("run/latest", "3")
+
+
+@pytest.mark.long
+def test_a_timeout_that_the_user_has_set_ends_the_wait(site, program):  # noqa: F811
+    a = start_run(site, CKPTFS_READ_TIMEOUT_S="2")
+    with store_taken(site, a, "b", "2"):
+        assert evaluate(program(), f"os.stat('{a.path}/run')") == os.strerror(errno.EIO)
 
 
 @pytest.mark.long
