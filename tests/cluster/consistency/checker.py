@@ -43,10 +43,14 @@ def violations(history: History, ranks: int, since_s: float = -math.inf) -> list
 def second_holders(history: History, since_s: float) -> Iterator[Violation]:
     """The value of an "unlock" or of a "locked append" is the number of its "lock"."""
     released_s = {unlock.value: unlock.began_s for unlock in history.of("unlock")}
-    last_writes = {write.value: write for write in history.of("locked append") if write.is_ok}
+    writes = defaultdict(list)
+    for write in history.of("locked append"):
+        writes[write.value].append(write)
 
-    def has_written_after(holder: Operation, other: Operation) -> bool:
-        return holder.number in last_writes and other.precedes(last_writes[holder.number])
+    def write_after(holder: Operation, other: Operation) -> Operation | None:
+        return next(
+            (one for one in writes[holder.number] if one.is_ok and other.precedes(one)), None
+        )
 
     def may_have_ended(holder: Operation, until_s: float) -> bool:
         return any(holder.node in outage.nodes for outage in _between(history, holder, until_s))
@@ -57,10 +61,9 @@ def second_holders(history: History, since_s: float) -> Iterator[Violation]:
             if second.ended_s >= released_s.get(first.number, math.inf):
                 continue
             # A pause can delay the answer to a lock, so the order of two answers alone proves nothing.
-            is_later = first.precedes(second) or has_written_after(second, first)
-            if is_later and has_written_after(first, second):
-                write = last_writes[first.number]
-                if max(write.ended_s, second.ended_s) > since_s:
+            proof = second if first.precedes(second) else write_after(second, first)
+            if proof and (write := write_after(first, second)):
+                if max(write.ended_s, proof.ended_s) > since_s:
                     yield Violation(SECOND_HOLDER, f"{write} has succeeded after {second}")
             elif second.ended_s > since_s and not any(
                 may_have_ended(holder, second.ended_s) for holder in (first, second)
