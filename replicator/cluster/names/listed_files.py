@@ -56,7 +56,7 @@ class ListedFiles:
         """Notes the files of a listing: the kernel then uses them for *cache_s* without a lookup."""
         now_s, unchecked = trio.current_time(), self._unchecked
         for entry in entries:
-            if self._note_name(entry.attr, (node, entry.name), now_s):  # see `note_lookup`
+            if now_s < self._note_name(entry.attr, (node, entry.name)):  # see `note_lookup`
                 self._uncached_until_s = max(self._uncached_until_s, now_s + self._cache_s)
         if not self.listing_timeout_s():
             return
@@ -76,7 +76,8 @@ class ListedFiles:
         The kernel would find one inode under todo/x and done/x, and report a success without a request. It may ask
         twice for done/x before it repeats the call. Only a lookup of another name shows that repetition.
         """
-        is_renamed = self._note_name(attr, place, trio.current_time())
+        # at any time, because an outage may have delayed this lookup
+        is_renamed = self._note_name(attr, place) > -math.inf
         thread, asked = self._calls.pid_of(request), (attr.ino, place)
         refused, is_repeated = self._refused.pop(thread, (asked, False))
         is_due = is_renamed and not (is_repeated and refused == asked)
@@ -92,16 +93,16 @@ class ListedFiles:
         if (attr := self._inodes.index.lookup(*place)) is not None:
             self._names.pop(attr.ino, None)
 
-    def _note_name(self, attr: Attr, place: tuple[int, bytes], now_s: float) -> bool:
-        """Returns whether the kernel may still use a name that the file has lost."""
+    def _note_name(self, attr: Attr, place: tuple[int, bytes]) -> float:
+        """Returns until when the kernel may cache a name that the file has lost."""
         if attr.nlink != 1:
-            return False
+            return -math.inf
         if len(self._names) >= MAX_REMEMBERED:
             self._names, self._refused = {}, {}
         last, last_s, older_s = self._names.get(attr.ino, (place, 0, -math.inf))
         older_s = older_s if last == place else last_s
-        self._names[attr.ino] = place, now_s + 2 * self._cache_s, older_s
-        return now_s < older_s
+        self._names[attr.ino] = place, trio.current_time() + 2 * self._cache_s, older_s
+        return older_s
 
     def _was_listed(self, node: int) -> bool:
         listed_s, _ = self._unchecked.get(node, (float("-inf"), False))
