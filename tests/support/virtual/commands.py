@@ -18,7 +18,11 @@ from mount.protocol.errors import CommandError
 from tests.support.virtual.processes import block_on, run_sync
 
 RUN_DIR = SimpleNamespace(
-    control=Path(), top=".", local_path=lambda path: f"/nonexistent/{path}", is_of_job=lambda: False
+    problem=lambda: "",
+    control=Path(),
+    top=".",
+    local_path=lambda path: f"/nonexistent/{path}",
+    is_of_job=lambda: False,
 )
 NO_THREADS = SimpleNamespace(map=map, shutdown=lambda **options: None)
 
