@@ -1,4 +1,4 @@
-"""Reads from /proc whether the thread that sent a request is creating a name, or unmounts.
+"""Reads from /proc whether the thread that sent a request is creating a name or unmounts, and who has started it.
 
 The kernel sends the same LOOKUP for stat(2) and for open(2) with O_CREAT. Only the arguments of the caller's system
 call differ. Reading them requires permission to trace the process, which root has. Without it the result is False.
@@ -6,10 +6,15 @@ call differ. Reading them requires permission to trace the process, which root h
 
 import os
 import struct
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from fs.fuse.exit_status import read_proc
 from fs.fuse.exits import process_of
+from fs.posix.fences import Process
+from fs.posix.holdings import descriptors_of
+from fs.types import Op
 
 PATH_BYTES, MAX_LINKS = 4096, 40
 
@@ -130,3 +135,48 @@ def program_of(pid: int) -> tuple[int, bytes] | None:
             return os.getpgid(pid), file.read()
     except OSError:
         return None
+
+
+class ProcessTable:
+    """Implements fs.posix.fences.Processes. *threads* returns the thread of each unanswered request, by `op_id`."""
+
+    def __init__(self, threads: Callable[[], Mapping[int, int]]) -> None:
+        self._threads = threads
+
+    def now(self) -> int:
+        return int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
+
+    def caller(self, op: Op) -> Process | None:
+        thread = self._threads().get(op.op_id) if op.op_id else None
+        if thread is None:
+            return None
+        return self.find(process_of(thread)) if thread else Process(0)
+
+    def find(self, pid: int) -> Process | None:
+        fields = _stat_of(pid)
+        return Process(pid, int(fields[19])) if fields else None
+
+    def parent(self, pid: int) -> int:
+        fields = _stat_of(pid)
+        return int(fields[1]) if fields else 0
+
+    def running(self) -> list[Process]:
+        pids = map(int, filter(str.isdigit, os.listdir("/proc")))
+        return list(filter(None, map(self.find, pids)))
+
+    def open_files(self, pid: int, *, only_writable: bool) -> set[int]:
+        return descriptors_of(pid, only_writable=only_writable)
+
+    def abandoned(self) -> set[int]:
+        threads = self._threads().items()
+        return {op_id for op_id, thread in threads if thread and not self.find(process_of(thread))}
+
+    def describe(self, pid: int) -> str:
+        name = "".join(filter(str.isprintable, read_proc(f"{pid}/comm").decode(errors="replace")))
+        return f"{name} (pid {pid})" if pid else "each process of a user in another PID namespace"
+
+
+def _stat_of(pid: int) -> list[bytes]:
+    """Returns the fields after the name of a process; none if all its threads have ended."""
+    fields = read_proc(f"{pid}/stat").rpartition(b")")[2].split()
+    return fields if len(fields) > 19 and (fields[0], fields[17]) != (b"Z", b"1") else []

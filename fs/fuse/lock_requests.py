@@ -179,7 +179,7 @@ class LockRequests:
             return
         call = LockCall(
             lock.owner, lock.fh, lock.uid, unique & ~protocol.RESENT_UNIQUE,
-            lock.kind == fcntl.F_WRLCK, lock.opcode == protocol.SETLKW, is_busy,
+            lock.kind == fcntl.F_WRLCK, lock.opcode == protocol.SETLKW, is_busy, lock.pid,
         )  # fmt: skip
         if await self._locks.lock(call, signals) or is_repeated:
             await self._tell_kernel(lock.fh & FH_INO_MASK)

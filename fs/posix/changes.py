@@ -92,7 +92,7 @@ class Changes:
         self._written: dict[int, Ranges] = {}  # see `take_written`
         self._lock = threading.Lock()
         self.in_passthrough: set[int] = set()  # open files, as the session reports them
-        self.fenced: set[int] = set()  # open files whose lock is lost (fs.posix.locked_files)
+        self.fenced: set[int] = set()  # open files that publish nothing (fs.posix.locked_files)
         self.left: set[int] = set()  # to publish for writers that have ended with an earlier mount
 
     def recover(self) -> None:

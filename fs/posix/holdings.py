@@ -42,14 +42,22 @@ def _fuse_mounts(pid: int) -> dict[bytes, tuple[int, int]]:
     return {mount: (int(major), int(minor)) for mount, major, minor in rows}
 
 
-def _opened_by(pid: int, descriptors: Iterable[str]) -> set[int]:
+def descriptors_of(pid: int, *, only_writable: bool) -> set[int]:
+    """Returns the inode numbers that a process has open on FUSE mounts; none if it does not allow that."""
+    try:
+        return _opened_by(pid, os.listdir(f"/proc/{pid}/fdinfo"), only_writable=only_writable)
+    except OSError, ValueError:
+        return set()
+
+
+def _opened_by(pid: int, descriptors: Iterable[str], *, only_writable: bool = True) -> set[int]:
     rows = []
     for descriptor in descriptors:
         with contextlib.suppress(FileNotFoundError):
             fields = _DESCRIPTOR.search(Path(f"/proc/{pid}/fdinfo/{descriptor}").read_bytes())
             if fields is None:
                 raise ValueError("fdinfo has an unknown format")
-            if int(fields[1], 8) & os.O_ACCMODE:
+            if int(fields[1], 8) & os.O_ACCMODE or not only_writable:
                 rows.append((descriptor, fields[2], fields[3]))
     mounts = _fuse_mounts(pid) if rows else {}
     inos = set()

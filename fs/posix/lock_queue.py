@@ -24,6 +24,7 @@ class Claim(msgspec.Struct, eq=False):
 
     A claim with a *scope* is the right of a node (fs.posix.lock_rights). It conflicts only with those of other nodes
     in that scope. *is_upgrade*: the node keeps a shared claim while this one waits.
+    *pid*, *parent*, *since*: the process that has asked for it, its parent, and the time (fs.posix.fences).
     """
 
     owner: int
@@ -36,6 +37,9 @@ class Claim(msgspec.Struct, eq=False):
     is_granted: bool = False
     scope: str = ""
     is_upgrade: bool = False
+    pid: int = 0
+    parent: int = 0
+    since: int = 0
 
     @property
     def number(self) -> InodeNumber:
@@ -53,6 +57,9 @@ class LockQueue(Protocol):
 
         *on_lost* gets each granted claim that another node may have had since, and ends it.
         """
+
+    async def check(self, claims: Collection[Claim], on_lost: Callable[[Claim], None]) -> None:
+        """Finds the lost claims now. Fails during an outage."""
 
     async def count_ahead(self, claim: Claim, *, may_overtake: bool) -> int:
         """Enters a claim, and returns how many it has to wait for. After 0, this node knows the newest version.

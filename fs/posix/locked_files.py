@@ -7,8 +7,8 @@ one. Without a lock, the old one gets only bytes that were appended (replicator.
 Invariants:
 - Bytes that were written here and not published are never replaced.
 - A copy that is not complete is never published, also after a crash (`Vfs.half_copied`).
-- After the loss of a lock, the node ids that were open for writing are *fenced*: they publish nothing, and their
-  writes, closes and locks fail. Later opens get the published version under another node id.
+- A file is *fenced* with its lost lock, or with its writer (fs.posix.fences). The node ids that were open for writing
+  publish nothing, and their writes, closes and locks fail. Later opens get the published version under another node id.
 """
 
 import errno
@@ -56,6 +56,9 @@ class SharedFiles(Protocol):
     def note_copy(self, source: Attr, node: int) -> None:
         """Notes that a file has the published version *source* now. Call it inside a transaction."""
 
+    def name_of(self, number: InodeNumber) -> str:
+        """Returns the name of a file, for a message."""
+
     def fence(self, number: InodeNumber) -> set[int]:
         """Lets the writers of a file publish nothing any more, and returns their node ids. Raises FsError."""
 
@@ -96,7 +99,7 @@ class LockedFiles:
         self._changes.fenced.update(filter(self._open_files.is_open, fenced))
 
     def fence(self, number: InodeNumber) -> None:
-        """Stops the writers of a file whose lock is lost. Raises FsError."""
+        """Stops the writers of a file. Raises FsError."""
         self._changes.fenced |= self._shared.fence(number)
         with self._index.transaction():
             self._index.db.execute("DELETE FROM note WHERE key GLOB ?", (FENCED + "*",))

@@ -3,7 +3,7 @@
 Invariants:
 - A lock belongs to one open file, its owner. It is granted when no lock of this node conflicts with it, and no claim
   of any node is ahead of it (LockQueue). While the queue is unreachable, the call waits.
-- A lock that the queue has lost ends here too, and the writers of its file are fenced (fs.posix.locked_files).
+- A lock that the queue has lost ends here too. Its holders and the writers of its file are fenced (fs.posix.fences).
 - A lock is in the database before it is granted, so a new worker has it too.
 - The contents are current before a lock returns, and published before the next one is granted (fs.posix.locked_files).
 - The kernel does not wait for the release of a closed file. So LOCK_NB waits for a release that runs on this node, and
@@ -27,6 +27,7 @@ import trio
 
 from fs.cache.replica_reader import Unreadable
 from fs.errors import FsError
+from fs.posix.fences import Fences
 from fs.posix.lock_queue import (
     ANSWER_S,
     DOWNLOAD_AFTER_SIGNAL_S,
@@ -37,6 +38,7 @@ from fs.posix.lock_queue import (
     Signals,
     poll_delay_s,
 )
+from fs.posix.lock_ranges import LAST_BYTE, Range
 from fs.posix.lock_rights import Rights
 from fs.posix.locked_files import LockedFiles, SharedFiles
 from fs.posix.record_locks import RecordLocks
@@ -63,6 +65,7 @@ class LockCall(NamedTuple):
     is_exclusive: bool
     may_wait: bool
     is_busy: bool = False
+    pid: int = 0
 
 
 @dataclass(eq=False)
@@ -94,18 +97,25 @@ class FileLocks:
     """
 
     def __init__(
-        self, vfs: Vfs, queue: LockQueue, files: SharedFiles, has_descriptors: Callable[[int], bool]
+        self,
+        vfs: Vfs,
+        queue: LockQueue,
+        files: SharedFiles,
+        has_descriptors: Callable[[int], bool],
+        fences: Fences,
     ) -> None:
+        self._fences = fences
         self._has_descriptors = has_descriptors
         self.contents = LockedFiles(vfs, files)
         self.rights = Rights(queue)
-        self.records = RecordLocks(vfs, self.rights, files, self.contents)
+        self.records = RecordLocks(vfs, self.rights, files, self.contents, fences)
         self._shared = files
         self._vfs = vfs
         self._index = vfs.index
         self._queue = queue
         self._files: WeakValueDictionary[InodeNumber, _File] = WeakValueDictionary()
         self._claims: dict[Claim, _File] = {}
+        self._all_claims = ChainMap[Claim, Any](self._claims, self.rights.claims)
         self._by_owner: dict[int, Claim] = {}
         self._per_user: Counter[int] = Counter()
         self._own_owners = itertools.count(-1, -1)  # those of the kernel are not negative
@@ -116,6 +126,7 @@ class FileLocks:
         if fresh_mount:
             self._keep_locked_edits_apart()
             self.records.forget_all()
+            self._fences.release(lambda lock: True)
         self.records.recover()
         query = "SELECT value FROM note WHERE key GLOB ?"
         for (value,) in self._index.db.execute(query, (NOTE + "*",)).fetchall():
@@ -139,19 +150,26 @@ class FileLocks:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.rights.run)
-            await self._queue.run(
-                ChainMap[Claim, Any](self._claims, self.rights.claims), self._lose
-            )
+            await self._queue.run(self._all_claims, self._lose)
+
+    async def check(self) -> None:
+        """Returns when each lock of this node is confirmed, or lost. Fails during an outage."""
+        if any(claim.is_granted for claim in self._all_claims):
+            await self._queue.check(self._all_claims, self._lose)
 
     def _lose(self, claim: Claim) -> None:
         """Ends a lock that another node may have had. Raises FsError."""
         if claim.scope:
             self.records.lose(claim)
             return
+        file, is_held = self._claims[claim], self._by_owner.get(claim.owner) is claim
         if claim.owner >= 0:
+            name, node = self._shared.name_of(claim.number), claim.fh & FH_INO_MASK
+            if is_held:
+                lock = Range(claim.owner, 0, LAST_BYTE, True, node, 0, claim.pid, claim.uid)
+                self._fences.add_lost_lock(lock, claim.parent, claim.since, name)
             self.contents.fence(claim.number)
-        file = self._claims[claim]
-        if self._by_owner.get(claim.owner) is claim:  # else its release is running
+        if is_held:  # else its release is running
             self._disown(claim)
             self._per_user[claim.uid] -= 1
             del self._claims[claim]
@@ -202,7 +220,7 @@ class FileLocks:
         if self._per_user[call.uid] >= MAX_PER_USER:
             raise FsError(errno.ENOLCK, f"user {call.uid} has {MAX_PER_USER} locks on this node")
         self._per_user[call.uid] += 1
-        claim = None
+        claim, processes = None, self._fences.processes
         try:
             node = call.fh & FH_INO_MASK
             with signals.interruptible(ANSWER_S):
@@ -210,8 +228,9 @@ class FileLocks:
             ino = self._index.node_ids.ino(node)
             file, token = self._file(ino), uuid.uuid4().hex[:16]
             claim = Claim(
-                call.owner, call.fh, int(ino), call.uid, call.request, call.is_exclusive, token
-            )
+                call.owner, call.fh, int(ino), call.uid, call.request, call.is_exclusive, token,
+                pid=call.pid, parent=processes.parent(call.pid), since=processes.now(),
+            )  # fmt: skip
             async with contextlib.AsyncExitStack() as stack:
                 if call.is_exclusive and call.may_wait:
                     try:
@@ -352,6 +371,7 @@ class FileLocks:
                 await self.contents.publish(claim.fh)
             finally:
                 await self._end(claim)
+        self._fences.release(lambda lock: lock.owner == owner)
 
     async def _end(self, claim: Claim) -> None:
         if self._by_owner.get(claim.owner) is claim:
@@ -360,6 +380,7 @@ class FileLocks:
 
     def begin_close(self, owner: int, request: int) -> Claim | None:
         """Notes that the release of an open file begins. Returns its lock; pass that to `end_close` afterwards."""
+        self._fences.release(lambda lock: lock.owner == owner)
         claim = self._by_owner.get(owner)
         if claim is None or claim.request > request:
             return None  # the release was resent, and a new file has the same owner

@@ -5,7 +5,7 @@ Invariants:
   version does: it is granted only under the node's right to the file (fs.posix.lock_rights).
 - A lock is in the database before it is granted, so a new worker has it too.
 - The contents are current before a lock returns, and published before a write lock ends (fs.posix.locked_files).
-- If a right is lost, so are the locks that need it, and the writers of the file are fenced.
+- If a right is lost, so are the locks that need it, and their holders and the writers of the file are fenced.
 - SQLite in WAL mode writes under read locks. That needs a second right, which a node gets only if it has the newest
   database and log, and keeps until its last connection is closed.
 """
@@ -26,6 +26,7 @@ import msgspec
 import trio
 
 from fs.errors import FsError
+from fs.posix.fences import Fences
 from fs.posix.lock_queue import (
     ANSWER_S,
     DOWNLOAD_AFTER_SIGNAL_S,
@@ -68,6 +69,7 @@ class _Saved(msgspec.Struct):
     ranges: list[Range]
     claims: list[Claim]
     is_memory: bool
+    since: int = 0
 
 
 class _LockedFile:
@@ -78,6 +80,7 @@ class _LockedFile:
         self.is_memory = is_memory
         self.database: _LockedFile | None = None  # of NAME-shm
         self.ranges: list[Range] = []
+        self.since = 0  # when its first range was locked (fs.posix.fences)
         self.right = Right(rights, number, RANGES, self._need)
         self.log_right = Right(rights, number, LOG_WRITER, self._need_of_log)
         self.downloads = 0  # for opens
@@ -108,8 +111,9 @@ class RecordLocks:
     """The locks of this node. Call `recover` after that of the vfs."""
 
     def __init__(
-        self, vfs: Vfs, rights: Rights, shared: SharedFiles, contents: LockedFiles
+        self, vfs: Vfs, rights: Rights, shared: SharedFiles, contents: LockedFiles, fences: Fences
     ) -> None:
+        self._fences = fences
         self._vfs = vfs
         self._index = vfs.index
         self._number_of = vfs.index.node_ids.ino
@@ -132,6 +136,7 @@ class RecordLocks:
             file = self._files[number] = _LockedFile(
                 number, self._rights, is_memory=saved.is_memory
             )
+            file.since = saved.since
             ranges = [lock for lock in saved.ranges if self._vfs.open_files.is_open(lock.node)]
             for claim in saved.claims if ranges else ():
                 (file.right if claim.scope == RANGES else file.log_right).adopt(claim)
@@ -149,6 +154,8 @@ class RecordLocks:
         """Ends the claim of a right that another node may have had. Raises FsError."""
         right, file = self._rights.claims[claim], self._locked.get(claim.number)
         if file is not None and right.depends_on(claim):
+            for lock in {lock.owner: lock for lock in file.ranges}.values():
+                self._fences.add_lost_lock(lock, 0, file.since, self._shared.name_of(file.number))
             self._contents.fence(file.number)
             self._set(file, [])
         right.forget(claim)
@@ -247,7 +254,17 @@ class RecordLocks:
             if self._has_changes(file, freed):
                 return False
             self._remove(file, freed)
+        self._end_fences(freed)
         return True
+
+    def _end_fences(self, freed: Range) -> None:
+        number = self._number_of(freed.node)
+        self._fences.release(
+            lambda lock: (
+                (lock.owner, self._number_of(lock.node)) == (freed.owner, number)
+                and not without([lock], freed)
+            )
+        )
 
     # locking
 
@@ -466,6 +483,7 @@ class RecordLocks:
                 self._remove(file, call.range)
                 await file.right.offer()
                 await file.log_right.give_up()
+        self._end_fences(call.range)
 
     async def _publish(self, file: _LockedFile, call: RangeCall) -> None:
         nodes = file.written_under(call.range)
@@ -484,6 +502,7 @@ class RecordLocks:
 
     def note_close(self, node: int, opening: int, owner: int) -> bool:
         """Notes the close of a descriptor. Returns whether its process has locks, which `close` has to end."""
+        self._end_fences(Range(owner, 0, LAST_BYTE, False, node))
         file = self._locked.get(self._number_of(node))
         if file is None:
             return False
@@ -493,6 +512,7 @@ class RecordLocks:
 
     def begin_release(self, node: int, opening: int) -> bool:
         """Lets the release of an open file publish it. Returns whether it has locks, which `end_release` ends."""
+        self._fences.release(lambda lock: (lock.node, lock.opening) == (node, opening))
         file = self._locked.get(self._number_of(node))
         if file is None or all(lock.opening != opening for lock in file.ranges):
             return False
@@ -520,6 +540,8 @@ class RecordLocks:
 
     def _add(self, file: _LockedFile, wanted: Range) -> None:
         self._require_room(wanted.uid)
+        if not file.ranges:
+            file.since = self._fences.processes.now()
         self._set(file, including(file.ranges, wanted), may_fail=True)
         file.right.note_use()
 
@@ -563,7 +585,7 @@ class RecordLocks:
         if ranges:
             claims = [*file.right.granted.values(), *file.log_right.granted.values()]
             self._index.set_note(
-                key, msgspec.msgpack.encode(_Saved(ranges, claims, file.is_memory))
+                key, msgspec.msgpack.encode(_Saved(ranges, claims, file.is_memory, file.since))
             )
         else:
             self._index.db.execute("DELETE FROM note WHERE key=?", (key,))

@@ -42,6 +42,7 @@ from fs.metadata.database import Index
 from fs.metadata.logs import SMALL_LOG_BYTES
 from fs.metadata.usage import PREVIEW_XATTR, USAGE_XATTR, FileUse, is_preview, is_unclosed, usage_of
 from fs.posix.changes import Changes
+from fs.posix.fences import Fences
 from fs.posix.leaks import LeakedSaves
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
@@ -140,6 +141,7 @@ class Vfs:
     - *virtual_xattrs* shows and controls the uploads; None if there are none.
     - *copies*: None if all files are only here.
     - *key_checks* refuses names that the object store cannot store; None without an object store.
+    - *fences* refuses the changes of processes that another node has replaced; None without a cluster.
     """
 
     def __init__(
@@ -152,7 +154,9 @@ class Vfs:
         virtual_xattrs: VirtualXattrs | None = None,
         copies: CopyChecks | None = None,
         key_checks: KeyChecks | None = None,
+        fences: Fences | None = None,
     ) -> None:
+        self.fences = fences
         self.index = index
         self._key_checks = key_checks
         self.catalog = catalog
@@ -289,6 +293,7 @@ class Vfs:
         self._notice_change(attr)
         if change.size is not None:
             attr = await self._prepare_change(attr, truncates=change.size == 0)
+            self._admit_writer(ino, op)
             queued = self.arena.reclaimer.queued
             self._save_version(attr, truncates=change.size == 0)
             old_size = attr.size
@@ -331,6 +336,13 @@ class Vfs:
         if self.shared is not None and self._copies is not None and (user := op or attr):
             await self.writing.publish_closed()
             await self._copies.keep_order(attr.ino if attr else 0, user.uid, destination)
+        if self.fences is not None and op is not None:
+            self.fences.require_unfenced(op)
+
+    def _admit_writer(self, ino: int, op: Op) -> None:
+        """Precedes the first change of a file's contents, without a suspension in between. Raises FsError EIO."""
+        if self.fences is not None:
+            self.fences.note_writer(ino, op)
 
     def _notice_change(self, current: Attr) -> None:
         """Notes that the contents have changed, before new attributes hide it.
@@ -658,6 +670,8 @@ class Vfs:
                 attr = await self._create_entry(parent, name, new, op)
             else:
                 await self.admit_name(parent, name, op)
+                if self.fences is not None:
+                    self.fences.require_unfenced(op)
                 inserted = self._create_backing_file
                 attr = await self.shared.create(parent, name, new, inserted, op)
         except FsError as error:
@@ -668,6 +682,7 @@ class Vfs:
         if not attr.cached:  # a resent request; another node has written to the file since
             attr = await self._download(attr.ino)
         if writable:
+            self._admit_writer(attr.ino, op)
             self.unclosed.note_writer(attr, flags)
             self._written.note_open(attr)
             self._note_writer(attr.ino, flags)
@@ -752,6 +767,7 @@ class Vfs:
             attr = await self._prepare_change(
                 attr, truncates=bool(flags & os.O_TRUNC), appends=appends
             )
+            self._admit_writer(ino, op)
         drops_privileges = writable and self._has_privileges(attr, op)
         if writable:
             self.unclosed.note_writer(attr, flags)
@@ -913,6 +929,8 @@ class Vfs:
     def on_written(self, ino: int) -> None:
         if not self.open_files.count_writers(ino):
             self.changes.end(ino)
+            if self.fences is not None:
+                self.fences.forget_writers(ino)
         if self._copies is not None:
             self._copies.note_written(ino)
 
@@ -1072,7 +1090,7 @@ class Vfs:
                 self.index.set_cached(ino, 1, 0)
 
     async def _check_written(self, ino: int) -> None:
-        """Raises FsError EIO if a file lacks bytes that were written to it, or has lost its lock."""
+        """Raises FsError EIO if a file lacks bytes that were written to it, or is fenced."""
         if ino in self.changes.fenced:
             raise LockLost
         if self._cache is not None:

@@ -127,6 +127,10 @@ class Journal:
     def running(self) -> list[Writer]:
         return [one.writer for one in self._processes.values() if not one.writer.ended_ns]
 
+    def writers(self) -> list[Writer]:
+        """Returns all processes with their changes."""
+        return list(map(self._with_writes, self._processes.values()))
+
     def has_saved(self, number: int) -> bool:
         return number in self._processes and self._processes[number].is_shared
 

@@ -22,6 +22,7 @@ from fs.posix.outputs import repeats_save
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, FH_WRITABLE, NO_INODE, Attr, Change, Op, Source
 from fs.writers.journal import EntryId, Journal
+from fs.writers.rivals import without_step
 from fs.writers.writes import SECOND_NS, Kind, Write, Writer
 
 Place = tuple[int, bytes]
@@ -293,6 +294,10 @@ class RecordingVfs:
     ) -> contextlib.AbstractContextManager[EntryId | None]:
         return self._recording(self._entry(op, kind, self._paths.key(*place), attr, None))
 
+    def _note_weights(self, op: Op, key: str | None, *, is_written: bool) -> None:
+        if self._vfs.fences and key is not None:
+            self._vfs.fences.note_weights(op, (key, without_step(key)), is_written=is_written)
+
     # names
 
     async def mkdir(self, parent: int, name: bytes, mode: int, op: Op) -> Attr:
@@ -329,6 +334,7 @@ class RecordingVfs:
             await self._vfs.rmdir(parent, name, op)
 
     async def rename(self, source: Place, destination: Place, flags: int, op: Op) -> None:
+        self._note_weights(op, self._paths.key(*destination), is_written=True)
         moved, old = self._index.child(*source), self._index.child(*destination)
         write = moved and self._entry(op, Kind.MOVE, self._paths.key(*destination), moved, old)
         if write is not None:
@@ -348,6 +354,7 @@ class RecordingVfs:
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, op: Op
     ) -> tuple[int, Attr]:
+        self._note_weights(op, self._paths.key(parent, name), is_written=True)
         fh, attr = await self._vfs.create(parent, name, mode, flags, op)
         if fh & FH_WRITABLE and attr.nlink and (flags & os.O_TRUNC or not flags & os.O_APPEND):
             self._begin(op, self._paths.key(parent, name), attr, None)
@@ -356,6 +363,7 @@ class RecordingVfs:
         return fh, attr
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
+        self._note_weights(op, self._key_of(ino), is_written=bool(flags & os.O_ACCMODE))
         old = self._index.attr(ino)
         replaced = self._with_text(self._key_of(ino), old) if flags & os.O_TRUNC else None
         fh = await self._open_file(ino, flags, op)

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from fs.cache.options import CacheOwner
     from fs.cache.replica_reader import BlockFinder
     from fs.integrity.scrubber import ScrubOwner
+    from fs.posix.fences import FileFences
     from fs.posix.snapshots import OpenSnapshots
     from fs.posix.vfs import Vfs
     from fs.storage.base import RangeReader
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from mount.protocol.answers import Answer
     from mount.protocol.requests import Request
     from replicator.cluster.membership import LocalNode
+    from replicator.cluster.names.admission import Judge
     from replicator.cluster.names.inode_writer import HolderChooser
     from replicator.cluster.names.unlisted import ImportNames
     from replicator.cluster.transport.messages import RunCommand
@@ -62,6 +64,9 @@ class Cycles:
         self.remote_files: Forward[RemoteFiles] = Forward()
         # Most parts use the membership. It publishes their state, and notifies them of new members.
         self.local_node: Forward[LocalNode] = Forward()
+        # Locks use the namespace. After the end of a lease, it has them checked before it changes anything.
+        self.judge: Forward[Judge] = Forward()
+        self.file_fences: Forward[FileFences] = Forward()
         # Replication uses the namespace. That needs holders for new files, and names from peers without etcd.
         self.holders: Forward[HolderChooser] = Forward()
         # The coordinator uses the cluster. The peer server passes it the commands of other nodes.

@@ -204,6 +204,7 @@ class Node:
             ),
             None if self.cache is None else self.copies,
             None if uploads is None else uploads.key_checks,
+            None if self.cluster is None else self.cluster.names.fences,
         )
 
     # the parts that a command needs

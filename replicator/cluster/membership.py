@@ -114,12 +114,13 @@ class Membership:
         self._local = local
         self.lease_s = lease_s
         self._margin_s = lease_s * (1 - VALID_SHARE)
-        self._has_left = False
+        self.has_left = False
         self._valid_until_s = 0.0
         self._published: NodeRecord | None = None
         self._published_s = self._renewed_s = 0.0
         self.lease = 0
         self.granted_ns = 0
+        self.renewed_ns: dict[int, int] = {}  # the last renewal of each lease of this worker
         self._lapsed_s = -math.inf  # when this node last found that its lease had ended
         self._steady_since_s = math.inf  # each renewal of this lease since then was in time
         self._moved_s: dict[int, float] = {}  # when arenas have lately got or lost a lease
@@ -174,9 +175,9 @@ class Membership:
             await self._renew()
 
     async def _renew(self) -> None:
-        if self._has_left:
+        if self.has_left:
             return
-        began_s = boot_time_s()
+        began_s, began_ns = boot_time_s(), time.time_ns()
         if not self.expires:
             await self._renew_heartbeat()
             # a new worker takes the lease over, or the keys of the last one would stay for ever
@@ -197,6 +198,7 @@ class Membership:
             self._steady_since_s = trio.current_time()
         self._valid_until_s = began_s + self.lease_s * VALID_SHARE
         self._answered_s = time.monotonic()
+        self.renewed_ns[self.lease] = began_ns
         record = self._local.describe()
         now_s = trio.current_time()
         members, before_s, self._renewed_s = len(self.members), self._renewed_s, now_s
@@ -204,6 +206,10 @@ class Membership:
         if needs_update(self._published, record, now_s - self._published_s, members, is_turn):
             await self._etcd.txn(Txn().put(node_key(self._node), encode(record), self.lease))
             self._published, self._published_s = record, now_s
+
+    def note_missing_record(self) -> None:
+        """Notes that etcd lacks this node's record, so that the lease counts for nothing until the next renewal."""
+        self._published, self._valid_until_s = None, 0.0
 
     async def _require_own_name(self) -> None:
         """Raises Unavailable while another mount has the name of this node."""
@@ -387,6 +393,6 @@ class Membership:
 
     async def leave(self) -> None:
         """Leaves the cluster at once by revoking the lease."""
-        self._has_left = True
+        self.has_left = True
         if self.lease:
             await self._etcd.revoke(self.lease)

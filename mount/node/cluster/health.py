@@ -132,6 +132,8 @@ class NodeHealth:
             found.append(problem)
         if problem := self._membership.why_replaced():
             found.append(problem)
+        user = caller.get()
+        found += self._names.fences.warnings(None if user.is_manager else user.uid)[:MAX_LISTED]
         if self.etcd_state() == "full":
             found.append(f"etcd is out of space, so all changes but deletions fail: {REMEDY}")
         if not wants_tls(self._settings.cluster):

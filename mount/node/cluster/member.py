@@ -13,6 +13,7 @@ from fs.posix.locks import FileLocks
 from fs.posix.vfs import Vfs
 from mount.node import preemption
 from mount.node.cache import Cache
+from mount.node.cluster.fencing import Fencing
 from mount.node.cluster.file_checks import FileChecks
 from mount.node.cluster.handover import Handover
 from mount.node.cluster.health import NodeHealth
@@ -69,6 +70,9 @@ class ClusterMember:
         self.catalog = names.metadata.catalog
         self.replicas = replicas = ClusterReplicas(core, cache, uploads, access, names, cycles)
         self.roll_call = RollCall(names, replicas)
+        fencing = Fencing(names, core.own_files.journal, core.kernel, lambda: self.locks)
+        cycles.judge.bind(fencing)
+        cycles.file_fences.bind(fencing)
         self.checks = FileChecks(core, cache, replicas, vfs)
 
         self.publishing: ClusterPublishing | None = None
@@ -107,7 +111,9 @@ class ClusterMember:
         queue = EtcdLockQueue(metadata, self.names.membership)
         self.files = files = ClusterFiles(metadata)
         arenas = self.replicas.locations.arenas
-        locks = FileLocks(vfs, queue, files, self._core.kernel.is_open)
+        self.locks = locks = FileLocks(
+            vfs, queue, files, self._core.kernel.is_open, self.names.fences
+        )
         self.merger = Merger(
             vfs, metadata, files, locks.rights, self._core.tree, lambda arena: arena in arenas()
         )
@@ -158,6 +164,7 @@ class ClusterMember:
         nursery.start_soon(
             names.metadata.rights.run, access.etcd, self._vfs.writing, self.catalog.reader
         )
+        nursery.start_soon(names.metadata.admission.run)
         nursery.start_soon(self._vfs.previews.run)
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.restorer.run)
@@ -214,6 +221,7 @@ class ClusterMember:
         if self.names.metadata.settled_ns:
             await self.replicas.marks.publish()
         await self.names.membership.refresh()
+        await self.names.metadata.admission.admit()
 
     def _on_rules_changed(self) -> None:
         # the next scan of the holders adjusts the replicas

@@ -10,6 +10,7 @@ import trio
 from fs import presence
 from fs.metadata.object_table import StoredObject
 from fs.policy.grouping import Grouping
+from fs.posix.fences import Fences
 from fs.posix.vfs import Vfs
 from mount.config.cluster_rules import ClusterRules
 from mount.config.settings import Settings, parse_address
@@ -22,6 +23,7 @@ from mount.node.uploads import Uploads
 from replicator.cluster.cluster_state import ClusterState
 from replicator.cluster.etcd import ENDPOINTS
 from replicator.cluster.membership import Membership
+from replicator.cluster.names.admission import Admission
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.kept_versions import KeptVersions
@@ -86,6 +88,9 @@ class ClusterNames:
             CachedContents(core, cache, cycles.vfs.stand_in()),
             notices,
         )
+        self.fences = Fences(
+            index, core.open_files, core.kernel.processes, cycles.file_fences.stand_in()
+        )
         self.metadata = ClusterMetadata(
             etcd,
             inodes,
@@ -93,6 +98,7 @@ class ClusterNames:
             cycles.holders.stand_in(),
             resources.fault,
             calls=core.kernel.calls,
+            admission=Admission(self.membership, self.fences, cycles.judge.stand_in()),
             fresh=resources.fresh,
             import_names=cycles.import_names.stand_in(),
             read_timeout_s=settings.read_timeout_s,

@@ -7,7 +7,6 @@ first, the new file becomes an older version of that node's file, provided that 
 """
 
 import errno
-import logging
 import os
 import stat
 from weakref import WeakValueDictionary
@@ -21,11 +20,9 @@ from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.inode_writer import record_of
 from replicator.cluster.names.records import ROOT_PLACE, Place, Record, View, name_key, replace
 
-log = logging.getLogger("ckptfs.locks")
-
 LOCK_LOST = (
-    "this node counted as dead, so it has lost the lock on the file (close and fsync give EIO); "
-    "look for this version below .ckptfs-aside, and open and lock the file again"
+    "this node counted as dead, and another may have taken over the file (close and fsync give EIO); "
+    "look for this version below .ckptfs-aside"
 )
 _READ_WRITE = 0o6
 _LENDS_GROUP = stat.S_ISGID | stat.S_IWOTH  # anybody can create a file of the directory's group
@@ -154,12 +151,13 @@ class ClusterFiles:
         self._index.set_attr(joined._replace(version=existing.version, mtime_ns=existing.mtime_ns))
         self._inodes.make_current(new.ino, existing.links)
 
-    # lost locks
+    # fences
+
+    def name_of(self, number: InodeNumber) -> str:
+        places = self._index.names(self._inodes.node(number))
+        return os.fsdecode(places[0][1]) if places else f"inode {number}"
 
     def fence(self, number: InodeNumber) -> set[int]:
-        places = self._index.names(self._inodes.node(number))
-        name = os.fsdecode(places[0][1]) if places else f"inode {number}"
-        log.warning("the lock on %s is lost: another node may have had it", name)
         inodes, writing = self._inodes, self._inodes.open_files.writing_inodes()
         numbers = {
             inodes.ino(node) for node in writing if number in inodes.changes.locked_with(node)

@@ -65,19 +65,23 @@ class EtcdLockQueue:
     async def run(self, claims: Collection[Claim], on_lost: Callable[[Claim], None]) -> None:
         await self._own.run(claims, on_lost)
 
+    async def check(self, claims: Collection[Claim], on_lost: Callable[[Claim], None]) -> None:
+        await self._own.check(claims, on_lost)
+
     async def _until_known[T](self, claim: Claim, ask: Callable[[], Awaitable[T | None]]) -> T:
         """Repeats a question to etcd until it has a recent answer other than None. Raises FsError."""
         while True:
             self._own.note_use()
             async with self._limiter:
-                asked_s = trio.current_time()
+                asked_s, lease = trio.current_time(), self._membership.lease
                 try:
                     answer = await self._catalog.access.ask(ask)
                 except EtcdError as error:
                     log.error("cannot lock inode %d: %s", claim.ino, error)
                     raise FsError(errno.ENOLCK, str(error)) from None
-            # after a longer pause, a rival may have deleted the claim
-            if answer is not None and trio.current_time() < asked_s + self._membership.lease_s:
+            # after a longer pause, or the end of the lease, a rival may delete the claim
+            is_recent = trio.current_time() < asked_s + self._membership.lease_s
+            if answer is not None and is_recent and lease == self._membership.lease:
                 return answer
             await trio.sleep(CHECK_S)
 

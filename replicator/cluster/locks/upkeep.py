@@ -8,6 +8,7 @@ Invariants:
   request that arrived late.
 """
 
+import contextlib
 import itertools
 import logging
 import math
@@ -16,7 +17,7 @@ from collections.abc import Callable, Collection
 import trio
 
 from fs.posix.lock_queue import Claim
-from replicator.cluster.etcd import EtcdError, Kv, Txn, Unavailable, below
+from replicator.cluster.etcd import EtcdError, Kv, Txn, below
 from replicator.cluster.locks.claims import (
     BY_ARENA,
     EXCLUSIVE,
@@ -43,6 +44,10 @@ RESTORE_GRACE_LEASES = 2  # nodes must first find the new etcd, and check it
 CLAIMS_AT_ONCE = 20  # etcd accepts 128 operations in a transaction
 
 
+class _Overtaken(Exception):
+    """Another node has just ended a claim or the grace period."""
+
+
 class OwnClaims:
     """The entries of this node's claims in etcd.
 
@@ -55,7 +60,7 @@ class OwnClaims:
         self._etcd = metadata.etcd
         self._catalog = metadata.catalog
         self._cache = metadata.cache
-        self._lock_keys = metadata.inodes.lock_keys
+        self._comparing = trio.Lock()
         self._membership = membership
         self._is_outdated = True
         self._used = trio.Event()
@@ -76,16 +81,10 @@ class OwnClaims:
         self._is_outdated |= is_outdated
 
     def note_granted(self, claim: Claim) -> None:
-        """Lets this node publish the file only while etcd has the claim."""
         self.entered.setdefault(claim.token.encode(), ("", 0))
-        if claim.scope != MERGES:
-            self._lock_keys.setdefault(claim.number, {})[claim.token] = self.name(claim).key()
 
     def forget(self, claim: Claim) -> None:
         self.entered.pop(claim.token.encode(), None)
-        keys = self._lock_keys.get(claim.number, {})
-        if keys.pop(claim.token, None) and not keys:
-            del self._lock_keys[claim.number]
 
     async def run(self, claims: Collection[Claim], on_lost: Callable[[Claim], None]) -> None:
         """Keeps etcd equal to *claims* until cancelled."""
@@ -104,7 +103,7 @@ class OwnClaims:
                 is_due = self._is_outdated or (is_used and now_s >= compared_s + COMPARE_S)
                 if is_due and entry.lease:
                     compared, compared_s, self._is_outdated = entry, now_s, False
-                    await self._compare(claims, on_lost, entry.lease)
+                    await self.check(claims, on_lost)
                 await self._end_grace()
                 if now_s > swept_s + SWEEP_S and self._membership.is_elected:
                     await self._sweep()
@@ -116,6 +115,13 @@ class OwnClaims:
                 with trio.move_on_after(COMPARE_S):
                     await self._used.wait()
             await trio.sleep(CHECK_S)
+
+    async def check(self, claims: Collection[Claim], on_lost: Callable[[Claim], None]) -> None:
+        """Returns when each granted claim is up to date in etcd, or lost. Raises EtcdError, FsError."""
+        async with self._comparing:
+            while True:
+                with contextlib.suppress(_Overtaken):
+                    return await self._compare(claims, on_lost, self._membership.lease)
 
     async def _compare(
         self, claims: Collection[Claim], on_lost: Callable[[Claim], None], lease: int
@@ -175,7 +181,7 @@ class OwnClaims:
             txn.get(*below(name.rivals_head())).get(*below(name.rivals_head(LASTING)))
         result = await self._etcd.txn(txn)
         if not result.succeeded:
-            raise Unavailable("another node has just ended a claim or the grace period")
+            raise _Overtaken
         lost, answers = [], itertools.batched(result.found, 3, strict=True)
         for claim, name, (was_leased, leased, lasting) in zip(claims, names, answers, strict=True):
             if name.token in self.entered and self.entered[name.token][0] != entry.history:

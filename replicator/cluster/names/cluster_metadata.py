@@ -34,6 +34,7 @@ from replicator.cluster.etcd import (
 )
 from replicator.cluster.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
 from replicator.cluster.membership import Membership
+from replicator.cluster.names.admission import Admission
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.cluster_catalog import ClusterCatalog
 from replicator.cluster.names.hard_mount import HardMount, MayWait
@@ -103,6 +104,7 @@ class ClusterMetadata:
         fault: Fault = no_fault,
         calls: PendingCalls | None = None,
         *,
+        admission: Admission,
         fresh: bool,
         import_names: ImportNames,
         read_timeout_s: float = 60.0,
@@ -119,9 +121,10 @@ class ClusterMetadata:
         self.cache = inodes.cache
         self.inodes = inodes
         self.hard_mount = HardMount(may_wait, lookup_timeout_s, is_offline=len(self.cache) > 0)
+        self.admission = admission
         self.transactions = Transactions(
-            etcd, me, membership, self.hard_mount, inodes.recover, fault, fresh=fresh,
-            read_timeout_s=read_timeout_s, journal=journal,
+            etcd, me, membership, self.hard_mount, admission, inodes.recover, fault,
+            fresh=fresh, read_timeout_s=read_timeout_s, journal=journal,
         )  # fmt: skip
         self.rights = LogRights(
             self.transactions, inodes, membership, lambda: 0 if self.is_offline else self.settled_ns

@@ -5,7 +5,6 @@ import logging
 import stat
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
 from typing import Protocol
 
 from fs.errors import FsError, exists
@@ -41,7 +40,6 @@ from replicator.cluster.names.versions import next_version
 log = logging.getLogger("ckptfs.cluster")
 
 MAX_XATTR_BYTES = 16 << 10  # of one file: they are part of its record
-MAX_LOCKS = 4  # that a transaction checks. The shared locks of one node end together
 CAPABILITY_XATTR = b"security.capability"
 
 
@@ -180,10 +178,10 @@ class InodeWriter:
             async with self._edits.publishing(node):
                 await self.publish(attr, yields=yields)
         elif is_unpublished or self._is_deleted(node):
-            is_locked = self._changes.locked_with(node) & self._inodes.lock_keys.keys()
-            if is_locked and is_written and not is_unfinished:
+            if is_written and not is_unfinished and not is_unpublished:
                 # the next holder of a lost lock may have deleted the file
-                await self._access.change(partial(self._require_locks, node=node, yields=yields))
+                await self._access.ask(self._transactions.require_admission)
+                self._require_unrefused(node, yields=yields)
             with self._index.transaction():
                 if not is_unpublished:
                     self._inodes.note_ahead(node)
@@ -222,13 +220,11 @@ class InodeWriter:
             return False
         return node not in self._open_files.logs and self._has_lapsed(open_s)
 
-    def _require_locks(self, view: View, node: int, *, yields: bool) -> None:
-        """Lets new contents commit only while this node has its locks. Raises EditRefused or EditOvertaken."""
-        recorded, lock_keys = self._index.attr(node), self._inodes.lock_keys
+    def _require_unrefused(self, node: int, *, yields: bool) -> None:
+        """Raises EditRefused or EditOvertaken if a file was fenced while its change has waited."""
+        recorded = self._index.attr(node)
         if recorded is not None and self._edits.refused_at(recorded) is not None:
-            raise EditOvertaken if yields else LockLost  # while the change has waited
-        for number in self._changes.locked_with(node):
-            view.locks += islice(lock_keys.get(number, {}).values(), MAX_LOCKS)
+            raise EditOvertaken if yields else LockLost
 
     def _outcome(self, close: Close, *, yields: bool) -> Publication:
         """Decides a close. Raises EditRefused, or EditOvertaken if it needs the newest version's contents."""
@@ -259,7 +255,7 @@ class InodeWriter:
 
         def decide(view: View) -> Record:
             nonlocal is_outdated
-            self._require_locks(view, node, yields=yields)
+            self._require_unrefused(node, yields=yields)
             # another process may have changed the contents since
             view.attr = now = self._inodes.observe(attr) or attr
             if place is not None and view.name(place) is not None:
@@ -335,7 +331,7 @@ class InodeWriter:
         def decide(view: View) -> Record | None:
             nonlocal outcome
             if is_written:
-                self._require_locks(view, node, yields=yields)
+                self._require_unrefused(node, yields=yields)
                 old, _ = self._namespace.find(view, place, ino)
                 now = self._index.attr(node)
                 if before.cached and now is not None and not now.cached:

@@ -99,8 +99,6 @@ class Inodes(ChangeRecorder):
         self.superseding = Superseding(index, open_files, self.previous_logs)
         self.lost_lines = LostLines(index)
         self.unions = Unions(index)
-        # by inode and token: the keys in etcd of this node's locks (replicator.cluster.locks.upkeep)
-        self.lock_keys: dict[InodeNumber, dict[str, bytes]] = {}
         self._contents = contents
         self._uploads = uploads
         self.cache = RecordCache(index, me.arena)

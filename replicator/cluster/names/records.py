@@ -299,7 +299,6 @@ class View:
         self.read: dict[bytes, int] = {}  # must still have this revision
         self._records: dict[bytes, Record] = {}  # those that were read
         self.present: set[bytes] = set()  # must exist
-        self.locks: list[bytes] = []  # the claims under which the contents were written: must exist
         self.empty: set[bytes] = set()  # heads of which no key may exist
         self.filled: set[bytes] = set()  # heads of which keys are known
         self.writes: dict[bytes, Any] = {}  # None: delete

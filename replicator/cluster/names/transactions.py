@@ -8,7 +8,7 @@ Invariants:
   transaction has committed.
 - A worker that was replaced changes nothing any more: each transaction requires the epoch of the worker that sent it.
 - A change that would disturb the right of a node to a log recalls it first (replicator.cluster.names.recalls).
-- A change that needs a lapsed lock waits until this node has it back, or has lost it (replicator.cluster.locks.upkeep).
+- A fenced process changes nothing, also by a call that has waited (replicator.cluster.names.admission).
 """
 
 import contextlib
@@ -29,7 +29,6 @@ from fs.types import Fault, InodeNumber, Op
 from fs.writers.journal import Journal
 from replicator.cluster.etcd import (
     PAGE_KEYS,
-    RETRY_S,
     Etcd,
     Kv,
     NoAnswer,
@@ -40,11 +39,12 @@ from replicator.cluster.etcd import (
     below,
 )
 from replicator.cluster.membership import Membership
+from replicator.cluster.names.admission import Admission
 from replicator.cluster.names.hard_mount import HardMount, is_reconnecting
 from replicator.cluster.names.journal_rows import MAX_OPERATIONS, send_with_rows
 from replicator.cluster.names.recalls import Recalls
 from replicator.cluster.names.records import Found, Known, Unknown, View, encode, is_head, right_key
-from replicator.cluster.schema import NodeId, OpRecord, decode, epoch_key, ops_head
+from replicator.cluster.schema import NodeId, OpRecord, decode, epoch_key, node_key, ops_head
 
 log = logging.getLogger("ckptfs.cluster")
 
@@ -82,10 +82,6 @@ class _Disturbs(Exception):
         self.view = view
 
 
-class _LockLapsed(Exception):
-    """etcd lacks one of the locks that a change needs."""
-
-
 class Transactions:
     """Executes the changes of *me*. *fresh*: this is a new mount, to which the kernel resends no earlier requests.
 
@@ -99,6 +95,7 @@ class Transactions:
         me: NodeId,
         membership: Membership,
         hard_mount: HardMount,
+        admission: Admission,
         recover: Callable[[list[OpRecord]], None],
         fault: Fault = no_fault,
         *,
@@ -108,6 +105,8 @@ class Transactions:
     ) -> None:
         self.hard_mount = hard_mount
         self._etcd = etcd
+        self._membership = membership
+        self._admission = admission
 
         def may_wait(waited_s: float) -> bool:
             if is_reconnecting.get():  # all calls wait behind it
@@ -181,6 +180,7 @@ class Transactions:
     def forget_revisions(self) -> None:
         """Forgets the revisions of the slots. In another history of etcd, they would look like lost changes."""
         self._slot_revisions = [0] * SLOTS
+        self._admission.expire()  # that history may lack locks
         if self.claimed.is_set():  # that history may lack the epoch too
             self.claimed = trio.Event()
 
@@ -194,6 +194,12 @@ class Transactions:
             await self.claimed.wait()
         if not self.claimed.is_set():
             raise OutOfSpace if self.hard_mount.is_full else NoAnswer("etcd does not answer")
+
+    async def require_admission(self) -> int:
+        """Waits until the fences stand. Returns the lease that a change must require, or 0. Raises EtcdError."""
+        if is_reconnecting.get():
+            return 0  # it only restores what etcd has had
+        return await self.hard_mount.until_answered(self._admission.admit)
 
     async def send(self, txn: Txn) -> TxnResult:
         """Executes a transaction for a call. Raises EtcdError."""
@@ -277,8 +283,6 @@ class Transactions:
         while True:
             try:
                 return await self._change(learner, decide, op, attempts)
-            except _LockLapsed:
-                await trio.sleep(RETRY_S)
             except _Disturbs as change:  # without a slot: the holder needs one to publish its lines
                 await self.recalls.recall(change.view.disturbed_logs(self._arena), began_s)
                 for directory in change.view.moved_directories():
@@ -291,6 +295,8 @@ class Transactions:
         async with self._slot() as slot:
             just_read: set[bytes] = set()
             for attempt in range(attempts):
+                lease = await self.require_admission()
+                self._admission.fences.require_unfenced(op)
                 view = View(learner.get)
                 try:
                     result = decide(view)
@@ -308,7 +314,7 @@ class Transactions:
                     continue
                 if view.disturbed_logs(self._arena):
                     raise _Disturbs(view)
-                if not (view.writes or view.locks) or await self._execute(learner, view, op, slot):
+                if not view.writes or await self._execute(learner, view, op, slot, lease):
                     return result
                 for directory in view.moved_directories():
                     if await self.count(right_key(directory)):
@@ -334,7 +340,7 @@ class Transactions:
         txn = Txn()
         for key, revision in view.read.items():
             txn.require_revision(key, revision)
-        for key in (*view.present - view.read.keys(), *view.locks):
+        for key in view.present - view.read.keys():
             txn.require_present(key)
         for head in (*view.empty, *map(right_key, view.moved_directories())):
             txn.require_absent(*below(head))
@@ -349,12 +355,12 @@ class Transactions:
             txn.get(*below(head))
         return txn
 
-    async def _execute(self, learner: Learner, view: View, op: Op, slot: int) -> bool:
+    async def _execute(self, learner: Learner, view: View, op: Op, slot: int, lease: int) -> bool:
         """Returns whether etcd has executed a change. False: a key that it depends on has changed."""
         try:
             if self.hard_mount.is_full and not self.claimed.is_set():
                 raise OutOfSpace
-            return await self._execute_once(learner, view, op, slot)
+            return await self._execute_once(learner, view, op, slot, lease)
         except OutOfSpace:
             written = (key for key, value in view.writes.items() if value is not None)
             if is_reconnecting.get() or not all(key.startswith(_BY_PRODUCTS) for key in written):
@@ -372,7 +378,9 @@ class Transactions:
         learner.applied(view, result.revision, op)
         return True
 
-    async def _execute_once(self, learner: Learner, view: View, op: Op, slot: int) -> bool:
+    async def _execute_once(
+        self, learner: Learner, view: View, op: Op, slot: int, lease: int
+    ) -> bool:
         self._sequence += 1
         own_epoch, attr = self._epoch, view.attr
         attempt = f"{own_epoch.decode()}.{self._sequence}"
@@ -382,8 +390,11 @@ class Transactions:
         txn = self._build(view).require_revision(slot_key, self._slot_revisions[slot])
         txn.require_value(epoch_key, own_epoch).put(slot_key, encode(record))
         txn.get(slot_key, on_failure=True).get(epoch_key, on_failure=True)
+        txn.get(node_key(self._node), on_failure=True)
+        if lease:
+            txn.require_lease(node_key(self._node), lease)
         needed = view.needed()
-        for key in (*view.locks, *needed):
+        for key in needed:
             self._get(txn, key, on_failure=True)
         room = min(ROWS_PER_CHANGE, MAX_OPERATIONS - len(view.writes) - len(view.cleared))
         self._fault("cluster:before_txn")
@@ -398,7 +409,7 @@ class Transactions:
             learner.applied(view, result.revision, op)
             self._fault("cluster:applied")
             return True
-        held, epoch = result.found[:2]
+        held, epoch, member = result.found[:3]
         # this worker claims its name again after a restore
         if [kv.value for kv in epoch] not in ([own_epoch], [self._epoch], [self._next_epoch]):
             text = f"another mount uses the name of node {self._node}"
@@ -410,9 +421,8 @@ class Transactions:
                 # it was executed, and the reply was lost
                 learner.applied(view, held[0].revision, op)
                 return True
-        first = 2 + len(view.locks)
-        if not all(result.found[2:first]):
-            raise _LockLapsed
-        rest = result._replace(found=result.found[first:], counts=result.counts[first:])
+        if lease and not member:
+            self._membership.note_missing_record()
+        rest = result._replace(found=result.found[3:], counts=result.counts[3:])
         learner.learn(self._found(needed, rest))
         return False

@@ -5,6 +5,8 @@ import fcntl
 import os
 import signal
 import sqlite3
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -89,6 +91,73 @@ def test_a_process_that_has_lost_its_lock_cannot_write_on(nodes, lock, lane):
         lock(file, EX)
         file.write(b" again")
     assert there.read_bytes() == b"old again"
+
+
+JOB = """
+import errno, fcntl, os, subprocess, sys
+
+name = sys.argv[1]
+if name == "library":
+    fcntl.flock(os.open("library.lock", os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX)
+fd = os.open(f"{name}.open", os.O_WRONLY | os.O_CREAT)
+os.write(fd, b"stale")
+open(f"{name}.old", "w").close()
+print(flush=True)
+sys.stdin.readline()
+for call in (
+    lambda: os.rename(f"{name}.old", f"{name}.new"),
+    lambda: os.close(fd),
+    lambda: open(f"{name}.created", "w").close(),
+    lambda: os.mkdir(f"{name}.folder"),
+    lambda: os.unlink(f"{name}.created" if name == "free" else f"{name}.old"),
+):
+    try:
+        print(call() or "ok")
+    except OSError as error:
+        print(errno.errorcode[error.errno])
+print(subprocess.run(["touch", f"{name}.touched"], stderr=subprocess.DEVNULL).returncode)
+print(open("state").read(), flush=True)
+sys.stdin.readline()
+"""
+LAUNCHERS = {
+    "library": [],
+    "command": ["flock", "command.lock"],
+    "shell": ["sh", "-c", 'exec 9>shell.lock && flock 9 && "$@"; exit', "sh"],
+    "free": [],
+}
+
+
+@pytest.mark.timed
+def test_the_holder_of_a_lost_lock_file_changes_nothing(nodes):
+    one, two = nodes.add("a"), nodes.add("b")
+    (two.path / "state").write_text("old")
+    holders = LAUNCHERS.keys() - {"free"}
+    with contextlib.ExitStack() as stack:
+        jobs = {}
+        for name, launcher in LAUNCHERS.items():
+            command, pipe = [*launcher, sys.executable, "-c", JOB, name], subprocess.PIPE
+            job = subprocess.Popen(command, cwd=one.path, stdin=pipe, stdout=pipe, text=True)
+            jobs[name] = stack.enter_context(job)
+            assert job.stdout.readline() == "\n"
+        with paused(one):
+            for job in jobs.values():
+                print(file=job.stdin, flush=True)
+            for name in holders:
+                with open(two.path / f"{name}.lock", "rb") as file:
+                    fcntl.flock(file, EX)
+            (two.path / "state").write_text("new")
+        for name, job in jobs.items():
+            wanted = ["EIO"] * 5 + ["1"] if name in holders else ["ok"] * 5 + ["0"]
+            assert [job.stdout.readline().strip() for _ in range(7)] == [*wanted, "new"], name
+        one.wait_new_worker(one.kill_worker())
+        warnings = "\n".join(one.status()["warnings"])
+        for name, job in jobs.items():
+            assert (f"(pid {job.pid}) is fenced" in warnings) == (name in holders)
+            assert (f"the lock on {name}.lock is lost" in one.log(100_000)) == (name in holders)
+    left = {f"{name}.{end}" for name in holders for end in ("lock", "old")}
+    made = {f"free.{end}" for end in ("open", "new", "folder", "touched")}
+    assert set(os.listdir(two.path)) - {".ckptfs-aside"} == {"state", *left, *made}
+    assert "fenced" not in str(one.status()["warnings"])
 
 
 @pytest.mark.timed

@@ -26,6 +26,7 @@ from mount.protocol.permissions import Caller, caller
 from replicator.writeback.context import TransferSizes
 from tests.mount.control.lib import request_of
 from tests.support.virtual.network import LINKS, Host, Network
+from tests.support.virtual.process_table import ProcessTable
 from tests.support.virtual.processes import Killed, Worker, run_sync
 
 ROOT = Op(0, 0)
@@ -43,6 +44,7 @@ class Node:
     ) -> None:
         self.name = name
         self.host = Host(name, network)
+        self.processes = ProcessTable()
         self.parts: Any
         self.worker: Worker
         self.run_dir = run_dir
@@ -77,6 +79,9 @@ class Node:
         )
         self.parts = parts = build_worker(self._resources, access)
         self._vfs = vfs = parts.vfs
+        parts.core.kernel.process_of = self.processes.process_of
+        if vfs.fences is not None:
+            vfs.fences.processes = self.processes
         if parts.uploads is not None:
             parts.uploads.transfer.sizes = TransferSizes(single_put_bytes=LARGE_BYTES)
         parts.recover(())

@@ -1,18 +1,35 @@
 """A process on a virtual node. It tells the worker how it ends, as fs.fuse.exits does for real ones."""
 
 import contextlib
+import inspect
 import os
 import signal
 from typing import Any
 
-from fs.types import FH_INO_MASK
+from fs.types import FH_INO_MASK, Op
 from fs.writers.recording import RecordingVfs
 from tests.support.virtual.node import Node
+from tests.support.virtual.process_table import OpOfProcess
 
 
 class _Recorded(RecordingVfs):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._vfs, name)
+
+
+class _OfProcess:
+    """Puts a pid into each request to *vfs*."""
+
+    def __init__(self, vfs: _Recorded, pid: int) -> None:
+        self._vfs, self._pid = vfs, pid
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._vfs, name)
+        if not inspect.ismethod(member):
+            return member
+        return lambda *arguments: member(
+            *(OpOfProcess.of(one, self._pid) if isinstance(one, Op) else one for one in arguments)
+        )
 
 
 class _Calls(Node):
@@ -27,7 +44,8 @@ class _Calls(Node):
     @property
     def _vfs(self) -> Any:
         vfs, core = self.parts.vfs, self.parts.core
-        return _Recorded(vfs, vfs.open, core.paths, core.own_files.entries, lambda op: self._number)
+        entries, number = core.own_files.entries, self._number
+        return _OfProcess(_Recorded(vfs, vfs.open, core.paths, entries, lambda op: number), number)
 
 
 class Process:
@@ -39,6 +57,8 @@ class Process:
         self._number: int = journal.begin(
             4711, "python", journal.now_ns(), parent._number if parent else 0, uid
         )
+        self.pid = self._number
+        node.processes.start(self.pid, parent.pid if parent else 0)
         self._calls = calls = _Calls(node, self._number)
         self.makedirs, self.read, self.symlink = calls.makedirs, calls.read, calls.symlink
         self.rename, self.remove, self.truncate = calls.rename, calls.remove, calls.truncate
@@ -86,9 +106,11 @@ class Process:
         async def end() -> None:
             self.node.parts.core.own_files.journal.end(self._number, status)
 
-        with contextlib.suppress(OSError):  # its node is dead
-            for fh in list(self._open):
+        for fh in list(self._open):
+            with contextlib.suppress(OSError):
                 await self.close(fh, is_by_death=bool(status))
+        self.node.processes.end(self.pid)
+        with contextlib.suppress(OSError):  # its node is dead
             await self.node._call(end)
 
     async def kill(self) -> None:

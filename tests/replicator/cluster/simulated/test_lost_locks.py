@@ -73,6 +73,11 @@ async def outcome(call):
     return None
 
 
+def fenced(node):
+    """Returns the warnings of `status` about fenced processes."""
+    return [line for line in node.parts.cluster.health.warnings() if "is fenced" in line]
+
+
 def fsync(file):
     return outcome(file.node.worker.call(file.node.parts.vfs.fsync, file.fh))
 

@@ -24,7 +24,9 @@ async def ignore(node):
 async def fcntl(file, kind, *, wait=False, byte=BYTE, signals=None):
     """Returns None, or the name of the errno. *kind*: "read", "write" or "unlock"."""
     records = file.node.locks.records
-    wanted = Range(file.owner, byte, byte, kind == "write", file.fh & FH_INO_MASK, uid=file.uid)
+    wanted = Range(
+        file.owner, byte, byte, kind == "write", file.fh & FH_INO_MASK, 0, file.pid, file.uid
+    )
     at_once, slowly = (
         (records.try_unlock, records.unlock)
         if kind == "unlock"

@@ -1,10 +1,12 @@
 """A node that was taken for lost returns, on the virtual clock. Its series must then show one history."""
 
 import pytest
+import trio
 
 from fs.errors import CkptfsError
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
+from tests.replicator.cluster.simulated.test_lost_locks import fenced, outcome
 from tests.replicator.saves.recovery.simulated.test_job_deaths import (
     BOTH,
     FIXED,
@@ -18,6 +20,8 @@ from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
+
+FAULTS = pytest.mark.parametrize("fault", ["cut", "freeze"])
 
 
 def saves(names, *steps):
@@ -105,17 +109,89 @@ def test_a_recovery_stays_if_the_job_has_died_in_its_save(names, end):
 
 
 @BOTH
-def test_the_saves_of_a_restarted_job_stay_when_the_old_one_returns(names):
+@FAULTS
+def test_the_saves_of_a_restarted_job_stay_when_the_old_one_returns(names, fault):
     async def story(cluster):
         old, _ = await start(cluster, names)
-        await interrupt(cluster, old, names, "cut")
+        await interrupt(cluster, old, names, fault)
         await save(cluster, Process(cluster.nodes[0]), names, 4, 5)
         wanted = await tree_of(cluster.nodes[0])
+        cluster.nursery.start_soon(heal_later, cluster, old.node)
+        assert await outcome(old.write(names[1].format(4), contents(14))) == "EIO"
+        for name in names:
+            assert await outcome(old.write(name.format(6), contents(16))) == "EIO"
+        assert await outcome(old.remove(names[0].format(5))) == "EIO"
+        assert await old.read(names[0].format(5)) == contents(5)
+        (warning,) = fenced(old.node)
+        assert f"pid {old.pid}" in warning and "node n00 has taken over its saves" in warning
+        assert any(warning in line for line in cluster.log)
         assert await heal(cluster, old.node) == wanted
+        await old.exit(1 << 8)
+        assert await heal(cluster, old.node) == wanted
+        assert not fenced(old.node)
 
         # the node is a member like any other now
         await save(cluster, Process(old.node), names, 7)
         assert await tree_of(cluster.nodes[0]) == wanted | saves(names, 7)
+
+    run(story)
+
+
+@BOTH
+@FAULTS
+@pytest.mark.parametrize("end", ["close", "kill", "mount"])
+def test_the_open_file_of_an_old_job_stays_out_of_the_new_saves(names, fault, end):
+    async def story(cluster):
+        old, _ = await start(cluster, names)
+        await old.symlink("nowhere", "latest.tmp")
+        await old.write(names[0].format(4), contents(14))
+        fh = await old.begin(names[1].format(4), contents(14))
+        await cluster.sleep(1)
+        getattr(old.node, fault)()
+
+        async def goes_on(call):
+            assert await outcome(call) == "EIO"
+
+        async with trio.open_nursery() as nursery:
+            if end == "close":
+                nursery.start_soon(goes_on, old.close(fh))
+                nursery.start_soon(goes_on, old.rename("latest.tmp", "latest"))
+            elif end == "kill":
+                nursery.start_soon(old.kill)
+            await cluster.sleep(2 * LEASE_S)
+            await save(cluster, Process(cluster.nodes[0]), names, 4, 5)
+            wanted = await tree_of(cluster.nodes[0])
+            if end == "mount":
+                old.node.kill()
+                await cluster.sleep(1)
+                await old.node.mount()
+                await goes_on(old.write(names[0].format(6), contents(16)))
+            assert await heal(cluster, old.node) == wanted
+
+    run(story)
+
+
+@FAULTS
+def test_only_the_replaced_job_is_fenced_on_its_node(fault):
+    async def story(cluster):
+        old, _ = await start(cluster, NUMBERED)
+        node, beside = old.node, tuple(name.replace("run", "run2") for name in NUMBERED)
+        await save(cluster, independent := Process(node), beside, 1, 2)
+        evaluator, resumed, notebook = Process(node), Process(node), Process(node)
+        for reader in (evaluator, resumed, notebook):
+            await reader.read(NUMBERED[0].format(3))
+        await interrupt(cluster, old, NUMBERED, fault)
+        await save(cluster, Process(cluster.nodes[0]), NUMBERED, 4, 5)
+        wanted = await heal(cluster, node)
+        assert len(fenced(node)) == 1
+        await save(cluster, independent, beside, 3)
+        await evaluator.write("run/step_5/scores.json", b"{}")
+        assert await outcome(Process(node, old).remove("run/step_5")) == "EIO"
+        assert await outcome(resumed.write(NUMBERED[0].format(4), contents(14))) == "EIO"
+        await notebook.read(NUMBERED[0].format(5))
+        await save(cluster, notebook, NUMBERED, 6)
+        wanted |= saves(beside, 3) | saves(NUMBERED, 6) | {"run/step_5/scores.json": b"{}"}
+        assert await tree_of(cluster.nodes[0]) == wanted
 
     run(story)
 
