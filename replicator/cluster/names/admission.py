@@ -41,10 +41,10 @@ class Admission:
         self._is_expired = True
 
     async def admit(self) -> int:
-        """Returns the lease that a change must require; 0 if this node cannot have one. Raises EtcdError, FsError."""
+        """Returns the lease that a change must require; 0 if this node has none. Raises EtcdError, FsError."""
         membership = self._membership
         with contextlib.suppress(OutOfSpace):  # a full etcd grants no lease, but takes deletions
-            while not membership.has_left:
+            while membership.lease and not membership.has_left:
                 if self.is_current:
                     return self._lease
                 await membership.refresh()

@@ -1,6 +1,7 @@
 """Locks of real mounts while leases end, and while etcd is silent."""
 
 import contextlib
+import errno
 import fcntl
 import os
 import signal
@@ -158,6 +159,47 @@ def test_the_holder_of_a_lost_lock_file_changes_nothing(nodes):
     made = {f"free.{end}" for end in ("open", "new", "folder", "touched")}
     assert set(os.listdir(two.path)) - {".ckptfs-aside"} == {"state", *left, *made}
     assert "fenced" not in str(one.status()["warnings"])
+
+
+TRAINER = """
+import os, sys
+
+for step in sys.stdin:
+    try:
+        os.makedirs(f"run/step_{step.strip()}", exist_ok=True)
+        with open(f"run/step_{step.strip()}/model.pt", "wb") as file:
+            file.write(sys.argv[1].encode() * 100_000)
+        print("ok", flush=True)
+    except OSError as error:
+        print(error.errno, flush=True)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timed
+def test_a_job_that_has_lost_its_saves_changes_nothing(nodes):
+    two, one = nodes.add("a"), nodes.add("b")
+
+    def start(mount, name):
+        command, pipe = [sys.executable, "-c", TRAINER, name], subprocess.PIPE
+        return subprocess.Popen(command, cwd=mount.path, stdin=pipe, stdout=pipe, text=True)
+
+    def save(job, step):
+        print(step, file=job.stdin, flush=True)
+        return job.stdout.readline().strip()
+
+    with start(one, "old") as old, ThreadPoolExecutor() as pool:
+        assert [save(old, step) for step in (1, 2)] == ["ok"] * 2
+        with paused(one):
+            waiting = pool.submit(save, old, 3)
+            wait_until(lambda: "node b left the cluster" in two.log(100_000), "the end of a lease")
+            with start(two, "new") as new:
+                assert [save(new, step) for step in (3, 4)] == ["ok"] * 2
+        assert [waiting.result(), save(old, 5)] == [str(errno.EIO)] * 2
+        assert f"(pid {old.pid}) is fenced" in str(one.status()["warnings"])
+    for mount in (one, two):
+        assert max(os.listdir(mount.path / "run")) == "step_4"
+        assert (mount.path / "run/step_3/model.pt").read_bytes() == b"new" * 100_000
 
 
 @pytest.mark.timed

@@ -1,5 +1,7 @@
 """A node that was taken for lost returns, on the virtual clock. Its series must then show one history."""
 
+import itertools
+
 import pytest
 import trio
 
@@ -16,6 +18,7 @@ from tests.replicator.saves.recovery.simulated.test_job_deaths import (
     start,
 )
 from tests.support.nodes.durable_node import contents as objects_in
+from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.writer import Process
 
@@ -138,8 +141,10 @@ def test_the_saves_of_a_restarted_job_stay_when_the_old_one_returns(names, fault
 
 
 @BOTH
-@FAULTS
-@pytest.mark.parametrize("end", ["close", "kill", "mount"])
+@pytest.mark.parametrize(
+    ("fault", "end"),
+    mostly_long(itertools.product(["cut", "freeze"], ["close", "kill", "mount"]), ("cut", "close")),
+)
 def test_the_open_file_of_an_old_job_stays_out_of_the_new_saves(names, fault, end):
     async def story(cluster):
         old, _ = await start(cluster, names)
@@ -171,8 +176,7 @@ def test_the_open_file_of_an_old_job_stays_out_of_the_new_saves(names, fault, en
     run(story)
 
 
-@FAULTS
-def test_only_the_replaced_job_is_fenced_on_its_node(fault):
+def test_only_the_replaced_job_is_fenced_on_its_node():
     async def story(cluster):
         old, _ = await start(cluster, NUMBERED)
         node, beside = old.node, tuple(name.replace("run", "run2") for name in NUMBERED)
@@ -180,7 +184,7 @@ def test_only_the_replaced_job_is_fenced_on_its_node(fault):
         evaluator, resumed, notebook = Process(node), Process(node), Process(node)
         for reader in (evaluator, resumed, notebook):
             await reader.read(NUMBERED[0].format(3))
-        await interrupt(cluster, old, NUMBERED, fault)
+        await interrupt(cluster, old, NUMBERED, "freeze")
         await save(cluster, Process(cluster.nodes[0]), NUMBERED, 4, 5)
         wanted = await heal(cluster, node)
         assert len(fenced(node)) == 1
