@@ -23,6 +23,7 @@ class ProcessTable:
 
     def __init__(self) -> None:
         self.now = itertools.count(1).__next__
+        self.killed_in: set[int] = set()  # requests whose process has ended
         self._running: dict[int, tuple[Process, int]] = {}
 
     def start(self, pid: int, parent: int) -> None:
@@ -50,7 +51,7 @@ class ProcessTable:
         return set()
 
     def abandoned(self) -> set[int]:
-        return set()
+        return set(self.killed_in)
 
     def describe(self, pid: int) -> str:
         return f"python (pid {pid})"

@@ -150,6 +150,7 @@ def test_a_lock_ends_with_the_lease_of_its_node():
         await cluster.sleep(10 * LEASE_S)
         assert await waiting.lock() == "EAGAIN"
         a.power_off()
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
         result, took_s = await seconds_of(waiting.lock(wait=True))
         assert result is None and 1.5 * LEASE_S < took_s < 2 * LEASE_S + 1  # and its grace period
 

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from fs.posix.fences import Fences
+from fs.types import Op
 from tests.cluster.simulation.ledger import tree_of
 from tests.replicator.cluster.simulated.test_flock import add, open_on
 from tests.replicator.cluster.simulated.test_lost_locks import (
@@ -117,6 +118,23 @@ def test_a_holder_that_gets_its_lock_back_goes_on(away_s):
             held.node.heal()
         assert [await rival.node.read(name) for name in ("new", "renamed")] == [b"new", b"old"]
         assert await rival.lock() == "EAGAIN" and not fenced(held.node)
+
+    run(story)
+
+
+def test_the_waiting_call_of_a_killed_holder_fails():
+    async def story(cluster):
+        holder, held, rival = await begin(cluster, flock)
+        held.node.cut()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fails, holder.rename("next", "state", Op(0, 0, 77)))
+            await cluster.sleep(1)
+            await holder.kill()
+            await held.unlock()
+            held.node.processes.killed_in.add(77)
+            await rival.lock(wait=True)
+            held.node.heal()
+        assert await rival.node.stat("next")
 
     run(story)
 
