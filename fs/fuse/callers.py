@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from fs.fuse.exit_status import read_proc
 from fs.fuse.exits import process_of
-from fs.posix.fences import Process
+from fs.posix.fences import ProcessId
 from fs.posix.holdings import descriptors_of
 from fs.types import Op
 
@@ -146,21 +146,21 @@ class ProcessTable:
     def now(self) -> int:
         return int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
 
-    def caller(self, op: Op) -> Process | None:
+    def caller(self, op: Op) -> ProcessId | None:
         thread = self._threads().get(op.op_id) if op.op_id else None
         if thread is None:
             return None
-        return self.find(process_of(thread)) if thread else Process(0)
+        return self.find(process_of(thread)) if thread else ProcessId(0)
 
-    def find(self, pid: int) -> Process | None:
+    def find(self, pid: int) -> ProcessId | None:
         fields = _stat_of(pid)
-        return Process(pid, int(fields[19])) if fields else None
+        return ProcessId(pid, int(fields[19])) if fields else None
 
     def parent(self, pid: int) -> int:
         fields = _stat_of(pid)
         return int(fields[1]) if fields else 0
 
-    def running(self) -> list[Process]:
+    def running(self) -> list[ProcessId]:
         pids = map(int, filter(str.isdigit, os.listdir("/proc")))
         return list(filter(None, map(self.find, pids)))
 

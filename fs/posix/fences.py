@@ -36,7 +36,7 @@ NOTE = "fences"
 MAX_OPENERS = 256  # of one file
 
 
-class Process(NamedTuple):
+class ProcessId(NamedTuple):
     """A process, and its start in clock ticks. Those in other PID namespaces have pid 0, and count as one."""
 
     pid: int
@@ -47,18 +47,18 @@ class Processes(Protocol):
     """The processes of this machine."""
 
     def now(self) -> int:
-        """Returns the time by the clock of `Process.born`."""
+        """Returns the time by the clock of `ProcessId.born`."""
 
-    def caller(self, op: Op) -> Process | None:
+    def caller(self, op: Op) -> ProcessId | None:
         """Returns the process behind a request; None if it has ended, or the worker itself has made the request."""
 
-    def find(self, pid: int) -> Process | None:
+    def find(self, pid: int) -> ProcessId | None:
         """Returns a running process."""
 
     def parent(self, pid: int) -> int:
         """Returns the pid of the parent; 0 if there is none."""
 
-    def running(self) -> list[Process]: ...
+    def running(self) -> list[ProcessId]: ...
 
     def open_files(self, pid: int, *, only_writable: bool) -> Collection[int]:
         """Returns the inode numbers of a process's descriptors."""
@@ -75,7 +75,7 @@ class Fence(msgspec.Struct, eq=False):
     *lock*: the lost one. *names*: the fence applies only once a process writes one of these (`note_weights`).
     """
 
-    processes: set[Process]
+    processes: set[ProcessId]
     uid: int
     reason: str
     since: int = 0
@@ -140,7 +140,7 @@ class Fences:
                 if is_written:
                     self.add(Fence(fence.processes, fence.uid, fence.reason))
 
-    def _includes(self, fence: Fence, process: Process) -> bool:
+    def _includes(self, fence: Fence, process: ProcessId) -> bool:
         if process in fence.processes:
             return True
         while parent := self.processes.find(self.processes.parent(process.pid)):
@@ -177,7 +177,7 @@ class Fences:
 
     def add_lost_lock(self, lock: Range, parent: int, since: int, name: str) -> None:
         """Fences the holders of a lock that was taken at *since* by a child of *parent*. Raises FsError."""
-        locker = self.processes.find(lock.pid) if lock.pid else Process(0)
+        locker = self.processes.find(lock.pid) if lock.pid else ProcessId(0)
         if locker is not None:
             holders = {locker}
         else:
@@ -208,10 +208,10 @@ class Fences:
 
     # reports
 
-    def _is_running(self, process: Process) -> bool:
+    def _is_running(self, process: ProcessId) -> bool:
         return not process.pid or self.processes.find(process.pid) == process
 
-    def has(self, process: Process) -> bool:
+    def has(self, process: ProcessId) -> bool:
         """Returns whether a process is fenced until its end."""
         return any(process in one.processes for one in self._fences if not (one.lock or one.names))
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from fs.posix.fences import Fence, Process
+from fs.posix.fences import Fence, ProcessId
 from fs.posix.locks import FileLocks
 from fs.types import InodeNumber
 from fs.writers.journal import Journal
@@ -58,9 +58,9 @@ class Fencing:
                 )
                 self._fences.add(Fence({process}, writer.uid, reason, names=found.names))
 
-    def _process_of(self, writer: Writer, seen_ns: int) -> Process | None:
+    def _process_of(self, writer: Writer, seen_ns: int) -> ProcessId | None:
         """Returns a process that can still change something, and is not fenced yet."""
         process = self._kernel.process_of(writer)
         if process is None and writer.ended_ns > seen_ns:
-            return Process(writer.pid)  # the closes of its files are waiting
+            return ProcessId(writer.pid)  # the closes of its files are waiting
         return None if process is None or self._fences.has(process) else process

@@ -23,7 +23,7 @@ from mount.node.uploads import Uploads
 from replicator.cluster.cluster_state import ClusterState
 from replicator.cluster.etcd import ENDPOINTS
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.admission import Admission
+from replicator.cluster.names.admission import Readmission
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.kept_versions import KeptVersions
@@ -98,7 +98,7 @@ class ClusterNames:
             cycles.holders.stand_in(),
             resources.fault,
             calls=core.kernel.calls,
-            admission=Admission(self.membership, self.fences, cycles.judge.stand_in()),
+            admission=Readmission(self.membership, self.fences, cycles.judge.stand_in()),
             fresh=resources.fresh,
             import_names=cycles.import_names.stand_in(),
             read_timeout_s=settings.read_timeout_s,

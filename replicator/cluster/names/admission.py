@@ -20,7 +20,7 @@ class Judge(Protocol):
         """Adds the fences. *seen_ns*: the last sign of life under an earlier lease. Raises EtcdError, FsError."""
 
 
-class Admission:
+class Readmission:
     """The lease under which this node may change names."""
 
     def __init__(self, membership: Membership, fences: Fences, judge: Judge) -> None:

@@ -34,7 +34,7 @@ from replicator.cluster.etcd import (
 )
 from replicator.cluster.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.admission import Admission
+from replicator.cluster.names.admission import Readmission
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.cluster_catalog import ClusterCatalog
 from replicator.cluster.names.hard_mount import HardMount, MayWait
@@ -104,7 +104,7 @@ class ClusterMetadata:
         fault: Fault = no_fault,
         calls: PendingCalls | None = None,
         *,
-        admission: Admission,
+        admission: Readmission,
         fresh: bool,
         import_names: ImportNames,
         read_timeout_s: float = 60.0,

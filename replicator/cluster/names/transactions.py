@@ -39,7 +39,7 @@ from replicator.cluster.etcd import (
     below,
 )
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.admission import Admission
+from replicator.cluster.names.admission import Readmission
 from replicator.cluster.names.hard_mount import HardMount, is_reconnecting
 from replicator.cluster.names.journal_rows import MAX_OPERATIONS, send_with_rows
 from replicator.cluster.names.recalls import Recalls
@@ -95,7 +95,7 @@ class Transactions:
         me: NodeId,
         membership: Membership,
         hard_mount: HardMount,
-        admission: Admission,
+        admission: Readmission,
         recover: Callable[[list[OpRecord]], None],
         fault: Fault = no_fault,
         *,

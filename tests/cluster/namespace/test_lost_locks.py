@@ -101,7 +101,7 @@ name = sys.argv[1]
 if name == "library":
     fcntl.flock(os.open("library.lock", os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX)
 fd = os.open(f"{name}.open", os.O_WRONLY | os.O_CREAT)
-os.write(fd, b"stale")
+os.write(fd, b"stale" * 1000)  # too large for a preview
 open(f"{name}.old", "w").close()
 print(flush=True)
 sys.stdin.readline()

@@ -2,7 +2,7 @@
 
 import itertools
 
-from fs.posix.fences import Process
+from fs.posix.fences import ProcessId
 from fs.types import Op
 
 
@@ -24,27 +24,27 @@ class ProcessTable:
     def __init__(self) -> None:
         self.now = itertools.count(1).__next__
         self.killed_in: set[int] = set()  # requests whose process has ended
-        self._running: dict[int, tuple[Process, int]] = {}
+        self._running: dict[int, tuple[ProcessId, int]] = {}
 
     def start(self, pid: int, parent: int) -> None:
-        self._running[pid] = Process(pid, self.now()), parent
+        self._running[pid] = ProcessId(pid, self.now()), parent
 
     def end(self, pid: int) -> None:
         self._running.pop(pid, None)
 
-    def find(self, pid: int) -> Process | None:
+    def find(self, pid: int) -> ProcessId | None:
         return self._running.get(pid, (None, 0))[0]
 
     def parent(self, pid: int) -> int:
         return self._running.get(pid, (None, 0))[1]
 
-    def caller(self, op: Op) -> Process | None:
+    def caller(self, op: Op) -> ProcessId | None:
         return self.find(getattr(op, "pid", 0))
 
-    def process_of(self, writer) -> Process | None:
+    def process_of(self, writer) -> ProcessId | None:
         return self.find(writer.id[1])
 
-    def running(self) -> list[Process]:
+    def running(self) -> list[ProcessId]:
         return [process for process, _ in self._running.values()]
 
     def open_files(self, pid: int, *, only_writable: bool) -> set[int]:

@@ -113,6 +113,7 @@ def test_a_right_ends_with_the_lease_of_its_node():
         first, second = await open_on(a, b)
         await fcntl(first, "write")
         a.cut(ETCD)
+        cluster.nursery.start_soon(cluster.keep_timers_exact)
         result, waited_s = await seconds_of(fcntl(second, "write", wait=True))
         a.heal()
         assert result is None and 1.5 * LEASE_S < waited_s < 2 * LEASE_S + 1
