@@ -143,7 +143,9 @@ def test_the_saves_of_a_restarted_job_stay_when_the_old_one_returns(names, fault
 @BOTH
 @pytest.mark.parametrize(
     ("fault", "end"),
-    mostly_long(itertools.product(["cut", "freeze"], ["close", "kill", "mount"]), ("cut", "close")),
+    mostly_long(
+        [*itertools.product(["cut", "freeze"], ["close", "kill", "mount"])], ("cut", "close")
+    ),
 )
 def test_the_open_file_of_an_old_job_stays_out_of_the_new_saves(names, fault, end):
     async def story(cluster):
