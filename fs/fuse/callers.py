@@ -19,7 +19,7 @@ from fs.types import Op
 PATH_BYTES, MAX_LINKS = 4096, 40
 
 
-class _Call(NamedTuple):
+class _SystemCall(NamedTuple):
     """Positions of a system call's arguments. *flags*: of open(2). *how*: a struct that begins with such flags."""
 
     path: int
@@ -28,31 +28,31 @@ class _Call(NamedTuple):
 
 
 _X86_64 = {
-    2: _Call(0, flags=1),  # open
-    82: _Call(1),  # rename
-    83: _Call(0),  # mkdir
-    85: _Call(0),  # creat
-    86: _Call(1),  # link
-    88: _Call(1),  # symlink
-    133: _Call(0),  # mknod
-    257: _Call(1, flags=2),  # openat
-    258: _Call(1),  # mkdirat
-    259: _Call(1),  # mknodat
-    264: _Call(3),  # renameat
-    265: _Call(3),  # linkat
-    266: _Call(2),  # symlinkat
-    316: _Call(3),  # renameat2
-    437: _Call(1, how=2),  # openat2
+    2: _SystemCall(0, flags=1),  # open
+    82: _SystemCall(1),  # rename
+    83: _SystemCall(0),  # mkdir
+    85: _SystemCall(0),  # creat
+    86: _SystemCall(1),  # link
+    88: _SystemCall(1),  # symlink
+    133: _SystemCall(0),  # mknod
+    257: _SystemCall(1, flags=2),  # openat
+    258: _SystemCall(1),  # mkdirat
+    259: _SystemCall(1),  # mknodat
+    264: _SystemCall(3),  # renameat
+    265: _SystemCall(3),  # linkat
+    266: _SystemCall(2),  # symlinkat
+    316: _SystemCall(3),  # renameat2
+    437: _SystemCall(1, how=2),  # openat2
 }
 _AARCH64 = {
-    33: _Call(1),  # mknodat
-    34: _Call(1),  # mkdirat
-    36: _Call(2),  # symlinkat
-    37: _Call(3),  # linkat
-    38: _Call(3),  # renameat
-    56: _Call(1, flags=2),  # openat
-    276: _Call(3),  # renameat2
-    437: _Call(1, how=2),  # openat2
+    33: _SystemCall(1),  # mknodat
+    34: _SystemCall(1),  # mkdirat
+    36: _SystemCall(2),  # symlinkat
+    37: _SystemCall(3),  # linkat
+    38: _SystemCall(3),  # renameat
+    56: _SystemCall(1, flags=2),  # openat
+    276: _SystemCall(3),  # renameat2
+    437: _SystemCall(1, how=2),  # openat2
 }
 _CALLS = {"x86_64": _X86_64, "aarch64": _AARCH64}.get(os.uname().machine, {})
 
@@ -81,7 +81,7 @@ def creates(pid: int, name: bytes) -> bool:
     return path.rstrip(b"/").rpartition(b"/")[2] == name
 
 
-def _makes_new(memory: int, call: _Call, arguments: list[int]) -> bool:
+def _makes_new(memory: int, call: _SystemCall, arguments: list[int]) -> bool:
     if call.how is not None:
         flags = struct.unpack("=Q", os.pread(memory, 8, arguments[call.how]))[0]
     elif call.flags is not None:
