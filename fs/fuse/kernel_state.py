@@ -6,6 +6,7 @@ Invariants:
 - The node ids of two clusters differ (replicator.cluster.joining), so an old one names no new file.
 - A directory keeps its node id if the new cluster has its path. Working directories and bind mounts then go on.
 - Each request for an open file of an earlier arena, and the rest of each listing, fails with ESTALE.
+- The processes that have saved there, or held a lock, are fenced before the new arena serves.
 """
 
 import contextlib
@@ -16,6 +17,7 @@ import msgspec
 from fs.fuse import protocol
 from fs.fuse.takeover import OpenTable, SuspendedRequests, take_requests
 from fs.metadata.database import FIRST_COOKIE, Index
+from fs.posix.fences import Fence
 from fs.types import FH_INO_MASK
 
 
@@ -32,6 +34,7 @@ class KernelState(msgspec.Struct, frozen=True):
     requests: list[bytes] = []
     backing_ids: set[int] = set()
     directories: list[tuple[int, bytes, int]] = []
+    fences: list[Fence] = []
 
     @classmethod
     def read(cls, path: Path) -> KernelState | None:
@@ -41,7 +44,7 @@ class KernelState(msgspec.Struct, frozen=True):
         return None
 
     @classmethod
-    def of_arena(cls, path: Path, index: Index) -> KernelState:
+    def of_arena(cls, path: Path, index: Index, fences: list[Fence]) -> KernelState:
         """Returns the state that includes the present arena. No worker may run. Raises OSError."""
         before, table = cls.read(path) or cls(), OpenTable(index.path.parent, fresh=False)
         return cls(
@@ -52,6 +55,7 @@ class KernelState(msgspec.Struct, frozen=True):
             before.requests + take_requests(index.path.parent),
             before.backing_ids | table.backing_ids() - {0},
             before.directories or index.directories(),
+            before.fences + fences,
         )
 
     def save(self, path: Path) -> None:
@@ -72,7 +76,9 @@ class KernelState(msgspec.Struct, frozen=True):
 
     def taken_over(self) -> KernelState:
         """Returns the part that every later worker needs."""
-        return msgspec.structs.replace(self, requests=[], backing_ids=set(), directories=[])
+        return msgspec.structs.replace(
+            self, requests=[], backing_ids=set(), directories=[], fences=[]
+        )
 
     def is_stale(self, opcode: int, request: memoryview) -> bool:
         """Returns whether a request is for an open file or a listing of an earlier arena."""

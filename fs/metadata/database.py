@@ -390,6 +390,11 @@ class Index:
         row = self.db.execute("SELECT value FROM note WHERE key=?", (key,)).fetchone()
         return None if row is None else bytes(row[0])
 
+    def notes(self, prefix: str) -> dict[str, bytes]:
+        """Returns the values whose keys begin with *prefix*, by the rest of their keys."""
+        rows = self.db.execute("SELECT key,value FROM note WHERE key GLOB ?", (prefix + "*",))
+        return {key.removeprefix(prefix): value for key, value in rows}
+
     def set_note(self, key: str, value: bytes) -> None:
         """Stores a value of any module under a key of its own."""
         self.db.execute("INSERT OR REPLACE INTO note VALUES(?,?)", (key, value))

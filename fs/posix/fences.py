@@ -1,11 +1,12 @@
 """Fences the processes whose work another node has taken over while this node counted as dead.
 
 Each change by a fenced process fails with EIO, and the files that it has open for writing publish nothing any more
-(fs.posix.locked_files). Its reads go on. There are two causes:
+(fs.posix.locked_files). Its reads go on. There are three causes:
 
     cause                                         the fence ends
     its lock is lost (fs.posix.locks)             when it releases that lock
     its job has a successor (fs.writers.rivals)   with the process
+    its cluster is gone (fs.fuse.kernel_state)    with the process
 
 Invariants:
 - A fence includes the children that its processes have started since, such as the command of `flock FILE COMMAND`.
@@ -81,6 +82,19 @@ class Fence(msgspec.Struct, eq=False):
     since: int = 0
     lock: Range | None = None
     names: frozenset[str] = frozenset()
+
+
+def holders_of(processes: Processes, pid: int, parent: int, number: InodeNumber) -> set[ProcessId]:
+    """Returns the processes that hold the lock of a file, which *pid*, a child of *parent*, has taken."""
+    if (locker := processes.find(pid) if pid else ProcessId(0)) is not None:
+        return {locker}
+    # A lock belongs to its open file. After `exec 9>FILE; flock 9`, the shell has it.
+    holders = {
+        process
+        for process in processes.running()
+        if int(number) in processes.open_files(process.pid, only_writable=False)
+    }
+    return {process for process in holders if process.pid == parent} or holders
 
 
 class FileFences(Protocol):
@@ -177,18 +191,7 @@ class Fences:
 
     def add_lost_lock(self, lock: Range, parent: int, since: int, name: str) -> None:
         """Fences the holders of a lock that was taken at *since* by a child of *parent*. Raises FsError."""
-        locker = self.processes.find(lock.pid) if lock.pid else ProcessId(0)
-        if locker is not None:
-            holders = {locker}
-        else:
-            # A lock belongs to its open file. After `exec 9>FILE; flock 9`, the shell has it.
-            number = int(self._index.node_ids.ino(lock.node))
-            holders = {
-                process
-                for process in self.processes.running()
-                if number in self.processes.open_files(process.pid, only_writable=False)
-            }
-            holders = {process for process in holders if process.pid == parent} or holders
+        holders = holders_of(self.processes, lock.pid, parent, self._index.node_ids.ino(lock.node))
         reason = f"the lock on {name} is lost, and another node may have had it; end the process"
         self.add(Fence(holders, lock.uid, reason, since, lock))
 

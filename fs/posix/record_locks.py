@@ -65,7 +65,7 @@ class RangeCall(NamedTuple):
     on_replaced: Callable[[int], Awaitable[None]]
 
 
-class _Saved(msgspec.Struct):
+class SavedLocks(msgspec.Struct):
     ranges: list[Range]
     claims: list[Claim]
     is_memory: bool
@@ -131,7 +131,7 @@ class RecordLocks:
         for key, value in self._index.db.execute(query, (NOTE + "*",)).fetchall():
             number, saved = (
                 InodeNumber(int(key.removeprefix(NOTE))),
-                msgspec.msgpack.decode(value, type=_Saved),
+                msgspec.msgpack.decode(value, type=SavedLocks),
             )
             file = self._files[number] = _LockedFile(
                 number, self._rights, is_memory=saved.is_memory
@@ -585,7 +585,7 @@ class RecordLocks:
         if ranges:
             claims = [*file.right.granted.values(), *file.log_right.granted.values()]
             self._index.set_note(
-                key, msgspec.msgpack.encode(_Saved(ranges, claims, file.is_memory, file.since))
+                key, msgspec.msgpack.encode(SavedLocks(ranges, claims, file.is_memory, file.since))
             )
         else:
             self._index.db.execute("DELETE FROM note WHERE key=?", (key,))

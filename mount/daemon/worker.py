@@ -168,8 +168,10 @@ async def _serve(
         if resources.fresh and node.cluster is not None:
             await _set_root(node, arguments["root"])
         if earlier is not None:
-            names = node.require_cluster().names.metadata
-            await keep_node_ids(names, earlier.directories, resources.on_progress)
+            names = node.require_cluster().names
+            await keep_node_ids(names.metadata, earlier.directories, resources.on_progress)
+            for fence in earlier.fences:
+                names.fences.add(fence)
             earlier.taken_over().save(run_dir / KERNEL_FILE)
         if resources.fresh and arguments.get("foreground"):  # otherwise `ckptfs mount` prints it
             nursery.start_soon(log_unowned, node)

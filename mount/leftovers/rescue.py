@@ -13,6 +13,7 @@ from fs.fuse.kernel_state import KernelState
 from fs.policy.rules import Policy
 from fs.syscalls import exchange_names
 from mount.config import active
+from mount.leftovers.old_processes import fences_for
 from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
 from mount.lifecycle import discard_arena, rename_aside, unused_aside
 from mount.system.run_dir import ASIDE, RunDir
@@ -33,7 +34,8 @@ def rescue_other_cluster(run: RunDir, cluster_id: str, *, is_mounted: bool) -> s
             if not belongs_to_cluster(index) or first_owner(index) == cluster_id:
                 return ""
             if is_mounted:
-                KernelState.of_arena(run.path / KERNEL_FILE, index).save(run.path / KERNEL_FILE)
+                path = run.path / KERNEL_FILE
+                KernelState.of_arena(path, index, fences_for(index)).save(path)
     except ERRORS:
         return ""  # the mount says what is wrong with it
     # the store may have later saves by now

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.services]
 
 # Prints the value of each line of its input.
 PROGRAM = """
-import glob, os, sys
+import fcntl, glob, os, pathlib, sys
 for line in sys.stdin:
     try:
         print(eval(line), flush=True)
@@ -82,9 +82,10 @@ def start_run(site, **env):  # noqa: F811
     old = site.node("a")
     old.mount.env |= env
     old.start("--cluster", "auto", "--durable", site.store)
-    (old.path / "run/step_1").mkdir(parents=True)
-    for name in ("run/step_1/weights", "run/latest", "run/notes"):
-        save(old, name, "1")
+    # by a job that has ended
+    job = "mkdir -p run/step_1; for name in step_1/weights latest notes; do printf 1 > run/$name; done"
+    subprocess.run(job, shell=True, cwd=old.path, check=True)
+    old.mount.cli("wait", str(old.path))
     return old
 
 
@@ -99,7 +100,15 @@ def test_calls_wait_until_the_node_has_joined(site, program, env):  # noqa: F811
     inside, reader, lister, killed, interrupted = program(run), *(program() for _ in range(4))
     assert evaluate(inside, "(file := open('notes', 'rb', 0)).read()") == "b'1'"
     assert evaluate(inside, "bool(next(listing := os.scandir('.')))") == "True"
+    saver, *lockers = old = [program(run) for _ in range(3)]
+    assert evaluate(saver, "pathlib.Path('model.pt').write_bytes(b'1')") == "1"
+    for locker, call in zip(lockers, ("flock", "lockf"), strict=True):
+        line = f"fcntl.{call}(lock := open('../{call}', 'w'), fcntl.LOCK_EX)"
+        assert evaluate(locker, line) == "None"
+    a.mount.cli("wait", str(run / "model.pt"))
     with store_taken(site, a, "b", "2") as b:
+        for process in old:
+            begin(process, "os.unlink('step_1/weights')")
         waiting = [
             begin(inside, "os.path.isfile('latest')"),
             begin(reader, f"open('{run}/latest').read()"),
@@ -115,17 +124,18 @@ def test_calls_wait_until_the_node_has_joined(site, program, env):  # noqa: F811
         assert killed.wait(DEADLINE_S) == -signal.SIGKILL
         assert interrupted.wait(DEADLINE_S) == -signal.SIGINT
     assert list(map(result, waiting[:3])) == ["True", "2", "['step_1/weights']"]
+    assert list(map(result, old)) == [os.strerror(errno.EIO)] * 3
     assert mounts.info_at(str(a.path)) == mounted and not problem(a)
 
     # the directory is the same, also for the next worker; its open files and listings are not
     a.mount.wait_new_worker(a.mount.kill_worker())
-    assert sorted(os.listdir(run)) == ["latest", "notes", "step_1"]
+    assert sorted(os.listdir(run)) == ["latest", "model.pt", "notes", "step_1"]
     assert evaluate(inside, "os.getcwd(), open('notes').read()") == repr((str(run), "1"))
     for line in ("os.fsync(file.fileno())", "list(listing)"):
         assert evaluate(inside, line) == os.strerror(errno.ESTALE)
     assert evaluate(reader, f"os.rename('{run}/step_1', '{run}/step_2')") == "None"
     site.await_stored("run/step_2/weights", "1")
-    assert sorted(os.listdir(b.path / "run")) == ["latest", "notes", "step_2"]
+    assert sorted(os.listdir(b.path / "run")) == ["latest", "model.pt", "notes", "step_2"]
 
 
 @pytest.mark.long

@@ -1,0 +1,63 @@
+"""Finds the processes that must not go on in the next cluster of their node.
+
+Their locks and their newest saves have ended with the old cluster. Such a job would point `latest` at a save that is
+set aside, or delete the last one that the store has.
+"""
+
+import contextlib
+from collections.abc import Iterator
+
+import msgspec
+
+from fs.fuse.callers import ProcessTable
+from fs.fuse.exits import is_running
+from fs.metadata.database import Index
+from fs.posix import fences, locks, record_locks
+from fs.posix.fences import Fence, ProcessId, holders_of
+from fs.posix.lock_queue import Claim
+from fs.types import InodeNumber
+from fs.writers import journal
+from fs.writers.writes import Writer
+
+REASON = "its {} ended with the node's earlier cluster; end the process"
+
+
+def fences_for(index: Index) -> list[Fence]:
+    """Returns the fences that stand in the index of an arena without a worker, and those for its savers and lockers."""
+    processes = ProcessTable(dict)
+    standing = msgspec.json.decode(index.note(fences.NOTE) or b"[]", type=list[Fence])
+    found = [
+        Fence(one.processes, one.uid, one.reason, one.since) for one in standing if not one.names
+    ]
+    for writer in _savers(index):
+        if is_running(writer) and (process := processes.find(writer.pid)):
+            found.append(Fence({process}, writer.uid, REASON.format("saves have")))
+    for pid, parent, uid, number, since in set(_locks(index)):
+        holders = holders_of(processes, pid, parent, number)
+        found.append(Fence(holders, uid, REASON.format("lock has"), since))
+    # The processes of other PID namespaces count as one, whose fence would never end.
+    return [fence for fence in found if ProcessId(0) not in fence.processes]
+
+
+def _savers(index: Index) -> list[Writer]:
+    """Returns the processes in the journal that have changed something. Others have only loaded weights."""
+    writers, have_changes = {}, set()
+    for name, value in index.notes(journal.NOTE).items():
+        with contextlib.suppress(ValueError, msgspec.MsgspecError):  # a row of no process
+            number, serial, row = journal.decode_row(name, value)
+            if isinstance(row, Writer):
+                writers[number] = row
+            if serial or (isinstance(row, Writer) and row.edits):
+                have_changes.add(number)
+    return [writers[number] for number in writers.keys() & have_changes]
+
+
+def _locks(index: Index) -> Iterator[tuple[int, int, int, InodeNumber, int]]:
+    """Yields the process, its parent, its user, the file and the time of each granted lock."""
+    for value in index.notes(locks.NOTE).values():
+        claim = msgspec.msgpack.decode(value, type=Claim)
+        yield claim.pid, claim.parent, claim.uid, claim.number, claim.since
+    for number, value in index.notes(record_locks.NOTE).items():
+        saved = msgspec.msgpack.decode(value, type=record_locks.SavedLocks)
+        for lock in saved.ranges:
+            yield lock.pid, 0, lock.uid, InodeNumber(int(number)), saved.since
