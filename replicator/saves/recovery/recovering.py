@@ -457,7 +457,9 @@ class Recoverer:
                 text, named = self._last_text(series, key)
             new = named and back and retarget(key, text, named, back)
             if new and key not in restored:
-                restored[key] = replace(tracker, text=new.encode(errors="surrogateescape"))
+                # As another version, it sets the old pointer aside, where an undo finds it.
+                data = new.encode(errors="surrogateescape")
+                restored[key] = replace(tracker, version=0, text=data)
             elif back and leaving and key in restored:
                 # With saves that overlap, `latest` gets to step_4/ only inside step_5/.
                 versions = (one for one in (tracker, *plan.back.pointers) if one.key == key)

@@ -4,7 +4,9 @@ import pytest
 
 from tests.cluster.simulation.ledger import tree_of
 from tests.replicator.saves.recovery.simulated.test_job_deaths import contents
+from tests.replicator.saves.simulated.test_silent_ranks import play
 from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.network import PEERS, STORE
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
@@ -34,3 +36,19 @@ def test_the_return_of_a_node_mixes_no_histories(saved):
         assert await tree_of(other) == wanted
 
     run(story)
+
+
+def test_an_undo_brings_back_a_pointer_that_was_retargeted():
+    """No rank has written the pointer, so the recovery knows no earlier version of it."""
+
+    async def story(job, node):
+        node.cut(PEERS, STORE)
+        await job.play(f"{job.words(4, (0, 1, 2))} 3:latest=step_4 3:!0 1s")
+        node.cut()
+        await job.play("!kill 1:!kill 30s")
+        assert await job.nodes[0].read("run/latest") == b"step_3"
+        node.heal()
+        await job.play("30s")
+        assert await job.nodes[0].read("run/latest") == b"step_4"
+
+    play(story, "tracker")
