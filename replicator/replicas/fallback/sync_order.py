@@ -11,6 +11,7 @@ Invariants:
   nodes cannot, so a warning names them.
 """
 
+import errno
 import os
 from functools import partial
 
@@ -18,6 +19,7 @@ import trio
 
 from fs.checkpoints.kinds import LOG, UNSURE, kind_of
 from fs.checkpoints.names import is_part_of_save
+from fs.errors import FsError
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.grouping import Grouping
@@ -43,6 +45,7 @@ class SyncOrder:
         requests: SyncRequests,
         grouping: Grouping,
     ) -> None:
+        self._catalog = metadata.catalog
         self._inodes = metadata.inodes
         self._open_files = metadata.open_files
         self._paths = ObjectKeys(metadata.index)
@@ -62,6 +65,11 @@ class SyncOrder:
         if not self._is_fresh_part(ino, record):
             await self._requests.wait(ino, record.version)
             self._fresh.pop(ino, None)
+            # The wait also ends if this node is cut off. The others may then have gone back to an older copy.
+            if self._catalog.is_offline or self._inodes.me.arena not in self._locations.arenas():
+                await self._catalog.access.ask(self._catalog.reader.read_inode, record.ino)
+            if (now := self._locations.record(ino)) and now.stands_in_for(record.version):
+                raise FsError(errno.EIO, "this node has counted as dead before the file had a copy")
             return
         if self._open_files.has_writers(ino):
             self._fresh[ino] = record.version

@@ -76,7 +76,8 @@ class SyncRequests:
             return None
         if self._inodes.changes.is_emptied(ino):
             return None  # the job is replacing these bytes
-        if len(self._locations.arenas()) < 2:
+        arenas = self._locations.arenas()  # empty for a moment if etcd has revoked all leases
+        if len(arenas) < 2 and (self._me.arena in arenas or len(record.holders) < 2):
             return None  # the status says that the cluster is too small
         is_safe = self._locations.is_uploaded(ino, record.version)
         return None if is_safe or not self._locations.replicas_of(ino) else record

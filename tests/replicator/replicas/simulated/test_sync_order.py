@@ -397,3 +397,30 @@ def test_an_fsync_waits_for_the_successor_of_a_dead_holder():
         assert await file.is_on(other)
 
     run(story, bytes_per_s=SLOW)
+
+
+def test_fsync_fails_if_the_others_have_gone_back_meanwhile():
+    """The node publishes its version, and counts as dead before any other has a copy."""
+
+    async def story(cluster):
+        writer, other = await start(cluster)
+        file = await SyncedFile(writer, "a.npy").begin(EDIT, 100)
+        await file.sync()
+        await cluster.sleep(5)
+
+        async def interrupt():
+            await trio.sleep(1)
+            writer.cut()
+            await cluster.sleep(3 * LEASE_S)
+            assert await read(other, file.path) == file.data[:100]
+            writer.heal()
+
+        writer.cut(PEERS)
+        await file.write(100)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(interrupt)
+            with pytest.raises(OSError, match="counted as dead") as failure:
+                await file.sync()
+        assert failure.value.errno == errno.EIO
+
+    run(story)
