@@ -20,7 +20,6 @@ from click.shell_completion import CompletionItem
 
 from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
 from mount.system import run_dir
-from mount.upgrade.aliases import add_old_keys
 
 # importing rich takes half of a command's start-up time, so it is imported only where it is needed
 if TYPE_CHECKING:
@@ -308,8 +307,6 @@ def say_some(
 
 def print_json(value: object, *, indent: int | None = 2) -> None:
     """Prints JSON on stdout. `os.fsencode` gives the exact bytes of a path in it."""
-    if context := click.get_current_context(silent=True):
-        add_old_keys(context.command.name or "", context.params, value)
     click.echo(json.dumps(value, indent=indent, default=_to_json))
 
 

@@ -33,7 +33,6 @@ from mount.node.reports.status import (
     disk_status,
     store_status,
 )
-from mount.upgrade import aliases
 
 # Each line of these tables consists of the name of a metric, the field with its value, and the help text.
 _MOUNT = """
@@ -83,6 +82,7 @@ copied_files_total copied_files Files copied from other nodes.
 peer_sent_bytes_total peer_sent_bytes Bytes sent to other nodes.
 peer_received_bytes_total peer_received_bytes Bytes received from other nodes.
 publishing_node is_publishing_node 1 if this node is the elected node, which directs the uploads of the cluster.
+tier_writer is_publishing_node Earlier name of ckptfs_publishing_node.
 """
 _CHECKPOINTS = """
 recoveries_total recoveries Recoveries that restored a checkpoint or moved one to .ckptfs-aside, in the whole cluster.
@@ -96,7 +96,6 @@ disk_errors_total errors Errors of the local disk.
 disk_moved_files_total moved_files Files moved from RAM to the local disk.
 disk_moved_bytes_total moved_bytes Bytes moved from RAM to the local disk.
 """
-_OLD_NAMES = aliases.renamed(aliases.METRICS)
 _CACHE = """
 evicted_files_total evicted_files Files evicted from RAM.
 evicted_bytes_total evicted_bytes Bytes evicted from RAM.
@@ -118,8 +117,6 @@ def _metrics(table: str, values: Mapping[str, Any]) -> Iterator[Metric]:
         number = float(len(value) if isinstance(value, list) else value or 0)
         kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
         yield kind(f"ckptfs_{name}", text, value=number)
-        if old := _OLD_NAMES.get(f"ckptfs_{name}"):
-            yield kind(old, f"Earlier name of ckptfs_{name}.", value=number)
 
 
 def _by_state(name: str, text: str, values: Mapping[str, float]) -> Metric:

@@ -5,7 +5,6 @@ import statistics
 
 from mount.bench.mounts import two_nodes
 from mount.bench.report import MOUNT
-from mount.upgrade import aliases
 from tests.benchmarks.job_costs import sites
 from tests.benchmarks.like_amazon import cases
 
@@ -70,8 +69,7 @@ def markdown(rows):
 
 
 def table(result, shown=""):
-    old_names = aliases.renamed(aliases.ROWS).values()
-    rows = [row for row in result.rows if row.name not in old_names and re.match(shown, row.name)]
+    rows = [row for row in result.rows if re.match(shown, row.name)]
     machine = "{cpus}, Python {python}".format(**result.machine)
     machine = machine.replace(" x ", " cores of ", 1)  # "2 x" reads as two sockets
     notes = "; ".join([f"Measured on {result.date} with {machine}", *result.notes])

@@ -87,9 +87,9 @@ def test_object_store(rgw: Rgw, tmp_path: Path) -> None:
         *("--large-mib", "0", "--undurable-files", "20"),
         env={**rgw.credentials_env(), "TMPDIR": str(tmp_path), "CKPTFS_RUN_DIR": str(run_dir)},
     )
-    assert len(rows) == 17
+    assert len(rows) == 14
     assert rows[worker.PAUSE_KILL][MOUNT][0] > 0
-    assert rows["read, not resident"] == rows[object_store.READ_BACK]
+    assert MOUNT in rows[object_store.READ_BACK]
     assert rows[object_store.CLOSE_TO_DURABLE].keys() == {MOUNT, object_store.BOTO3}
     assert rows[silent_store.SILENT_CYCLE].keys() == {MOUNT, silent_store.NO_STORE}
     assert bucket.keys() == ["theirs"]

@@ -28,6 +28,36 @@ ALONE = [
     *(("evict", "scratch/s"), ("wait", "scratch/s"), ("restart", "")),
 ]
 IN_CLUSTER = [("nodes", ""), ("whatif --lose cluster", "")]
+# JSON keys of the last release that were removed on purpose, by command. Its user docs, dashboards and alerts show
+# none of them. Each was an earlier name for the value in the comment.
+DROPPED_KEYS = {
+    "evict": [".files"],  # results
+    "verify": [".from"],  # the option --from
+    "scrub": [".ok", ".repaired", ".damaged", ".skipped", ".changed"],  # the counts in outcomes
+    "nodes": [
+        ".etcd_told_bytes",  # etcd_watched_bytes
+        ".is_writer",  # is_publishing_node
+        ".scrub.under_way",  # whether began_ns is set
+    ],
+    "status": [
+        ".cluster.etcd_told_bytes",  # etcd_watched_bytes
+        ".cluster.is_writer",  # is_publishing_node
+        ".cluster.scrub.under_way",  # whether began_ns is set
+        ".durable.away",  # outage
+        ".durable.committed_bytes",  # written_bytes
+        ".durable.committed_rows",  # written_objects
+        ".durable.pending_rows",  # pending_objects
+        ".durable.scrub.under_way",  # whether began_ns is set
+        ".durable.trouble",  # the first of troubles
+        ".durable.writer",  # publishing_node
+    ],
+}
+
+
+def is_dropped(line: str) -> bool:
+    """Returns whether a line of `list_interface` names one of DROPPED_KEYS, or a key in the items of one."""
+    match = re.fullmatch(r"\w+: (\w+) .* prints (\S+)", line)
+    return match is not None and match[2].partition("[]")[0] in DROPPED_KEYS.get(match[1], [])
 
 
 def list_interface(site: Site) -> set[str]:

@@ -9,7 +9,7 @@ from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
 from tests.upgrade.files import change, describe, expected, export, fill, train, write
 from tests.upgrade.installing import PREVIOUS
-from tests.upgrade.interface import list_interface
+from tests.upgrade.interface import is_dropped, list_interface
 from tests.upgrade.site import RECORDINGS, RELEASES
 
 OLDEST = "fc23c88"  # only its data is converted
@@ -107,5 +107,7 @@ def test_cluster_with_a_job_and_an_expired_upload(site, release):
 
 def test_nothing_that_the_release_offered_is_missing(site):
     recorded = (RECORDINGS / PREVIOUS / "interface.txt").read_text().splitlines()
-    missing = sorted(set(recorded) - list_interface(site))
+    dropped, offered = set(filter(is_dropped, recorded)), list_interface(site)
+    missing = sorted(set(recorded) - dropped - offered)
     assert not missing, "\n".join(missing)
+    assert not dropped & offered, "DROPPED_KEYS lists keys that are still printed"

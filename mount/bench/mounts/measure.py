@@ -13,7 +13,6 @@ from mount.bench.mounts.one_mount import BenchOptions, run_bench
 from mount.bench.report import BenchReport, Progress
 from mount.config import loader
 from mount.config.settings import Settings
-from mount.upgrade import aliases
 
 
 def measure_mount(options: dict[str, Any], progress: Progress) -> BenchReport:
@@ -75,12 +74,6 @@ def run_and_print(measure: Callable[[Progress], BenchReport], as_json: bool) -> 
     finally:
         signal.signal(signal.SIGTERM, previous)
     if as_json:
-        old = aliases.renamed(aliases.ROWS)
-        report.rows += [
-            msgspec.structs.replace(row, name=old[row.name])
-            for row in report.rows
-            if row.name in old
-        ]
         click.echo(msgspec.json.format(msgspec.json.encode(report), indent=2))
     else:
         _print(report)
