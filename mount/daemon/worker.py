@@ -137,8 +137,7 @@ class SupervisorLink:
             os._exit(0)  # without "leave" the supervisor has died, and SIGKILL is on its way
 
     async def _drain(self, last_drain: LastDrain, message: dict[str, Any]) -> None:
-        # a supervisor of 0.7.0 sends only "timeout_s"
-        is_last, is_unmounted = message.get("is_last", True), message.get("is_unmounted", False)
+        is_last, is_unmounted = message["is_last"], message.get("is_unmounted", False)
         timeout_s = None if message.get("while_advancing") else message["timeout_s"]
         left = await last_drain.drain(timeout_s, is_last=is_last, is_unmounted=is_unmounted)
         self.send(type="drained", left=left, is_last=is_last)

@@ -223,8 +223,7 @@ class Coordinator:
     async def answer_peer(self, message: RunCommand) -> bytes | None:
         """Returns the answer to a command that another node forwards; None if this node cannot answer it now."""
         try:
-            # a node of 0.7.0 marks the commands of a file's owner
-            request = wire.decode_request(message.command.removeprefix(b"own "), FORWARDED)
+            request = wire.decode_request(message.command, FORWARDED)
         except CommandError:
             return None
         # each connection of a node has its own task

@@ -78,22 +78,6 @@ def test_live_job_is_recognised(releases, nodes):
     assert visitor.job()["state"] == "ended"
 
 
-@pytest.mark.services
-def test_new_node_joins_a_job_that_hands_out_a_token(tmp_path):
-    with contextlib.closing(JobSite(tmp_path)) as site:
-        flags, elastic = ("--listen", "127.0.0.1"), {"PET_NNODES": "1:2"}
-        with Release(site, "owner", "964da90").starting():  # 0.8.0
-            (old,) = site.start_ranks({"a": "echo ready; await end"}, *flags, **elastic)
-        old.until_printed("ready")
-        (new,) = site.start_ranks(
-            {"b": 'echo 1 > "$CKPTFS_DIR/w.pt"; echo ready'}, *flags, **elastic
-        )
-        new.until_printed("ready")
-        assert (old.node.path / "w.pt").read_text() == "1\n"
-        finish(site, old, new)
-        assert site.is_released() and site.leftovers() == []
-
-
 def test_history_is_continued_and_reported_by_both(releases):
     site, owner, visitor = releases
     for job, release in enumerate((owner, visitor), 1):

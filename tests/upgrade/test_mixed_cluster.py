@@ -283,7 +283,7 @@ def test_upgrade_under_a_job_keeps_symlinks_in_a_directory(site, order):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", [RELEASE_0_7, only_long(RELEASE_0_4), only_long("ffa58dc")])
+@pytest.mark.parametrize("commit", [RELEASE_0_7, only_long(RELEASE_0_4)])
 def test_nodes_of_an_old_release_are_refused(site, commit):
     cluster, problem = Cluster(site), f"runs ckptfs {VERSIONS[commit]}, which does not work"
     cluster.start("n")
@@ -299,8 +299,7 @@ def test_nodes_of_an_old_release_are_refused(site, commit):
 
     cluster.install("a", None)
     refused = cluster["a"].run("restart", check=False)
-    reason = "0.1.0 has mounted it" if commit == "ffa58dc" else f"node b {problem}"
-    assert refused.returncode == 1 and reason in refused.stderr
+    assert refused.returncode == 1 and f"node b {problem}" in refused.stderr
     assert (cluster["a"].path / "file").read_text() == "saved"
     for name in "ba":
         cluster[name].run("umount", "--force")

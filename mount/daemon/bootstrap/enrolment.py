@@ -204,8 +204,8 @@ class Enrolment(NamedTuple):
         return bool(self.given.name) and RunDir(self.given.name).is_of_job()
 
     def _job_board(self) -> JobBoard | None:
-        """Returns the board through which a node of a job is admitted. A job of 0.8.0 hands out a token instead."""
-        if not self._is_job or self.token_file is not None:
+        """Returns the board through which a node of a job is admitted."""
+        if not self._is_job:
             return None
         settings = {"durable": self.given.durable, "s3": self.given.s3}
         return job_board(RunDir(self.given.name).path, settings)

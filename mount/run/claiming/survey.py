@@ -92,9 +92,6 @@ def _reports(meeting: Meeting) -> dict[str, _Report]:
     reports = {}
     for words in meeting.posted("place"):
         head, place, free = words.split("=")
-        node, *findings = head.split(",")
-        if not findings:
-            raise CkptfsError(f"node {node} runs ckptfs 0.6.0: install one release on all nodes")
-        address, hindered = findings
+        node, address, hindered = head.split(",")
         reports[node] = _Report(words, address, hindered == "1", place, free == "1")
     return reports

@@ -10,7 +10,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +38,6 @@ from mount.system.shared_state import BOARD_FILE, OWNERS_FILE
 from mount.system.small_files import replace_text
 
 RETRY_S = 5.0
-TOKEN_FILE = "token"  # in the run directory, while this node joins a job of 0.8.0
 Look = Callable[[], None]
 
 
@@ -139,17 +137,7 @@ class JobMount:
 
         *look*: is called during a long wait, and raises if the cluster will never answer.
         """
-        address, _, token = invitation.partition(" ")
-        how, path = ["--join", address], self.run.path / TOKEN_FILE
-        if token:  # a job of 0.8.0 admits nodes in no other way
-            self._make_run_directory()
-            with open(path, "w", opener=partial(os.open, mode=0o600)) as file:
-                file.write(token)
-            how += "--token-file", str(path)
-        try:
-            self._mount_node(node, how, look=look)
-        finally:
-            path.unlink(missing_ok=True)
+        self._mount_node(node, ["--join", invitation], look=look)
 
     def join_late(self, node: str, invitation: str, look: Look) -> None:
         """Joins a running job with an empty arena. Raises CkptfsError."""

@@ -148,7 +148,7 @@ class TeamStart:
             return set() if text else {plan.founder}
 
         self._await(missing, is_warm=kind == "warm")
-        self._founder = {plan.founder: text.partition(" ")[0]}  # 0.8.0 adds a token
+        self._founder = {plan.founder: text}
         return text
 
     def _own_address(self) -> str:
