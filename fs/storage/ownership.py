@@ -192,7 +192,7 @@ class Ownership:
 
     def _require_claimable(self, found: Owner | None) -> None:
         store = self._store.describe()
-        if found is not None and self._is_superseded(found):
+        if found is not None and self._is_superseded(found, self._generation):
             raise Owned(
                 f"{store}: other nodes have restarted the cluster's etcd; this node follows them by itself"
             )
@@ -218,12 +218,19 @@ class Ownership:
                     STORE_CHANGED,
                 )
 
-    def _is_superseded(self, found: Owner) -> bool:
-        """Returns whether this node was elected by an etcd that its cluster has given up."""
-        if found.id != self._me.id or found.cluster is None or self._generation is None:
+    def _is_superseded(self, found: Owner, generation: Generation | None) -> bool:
+        """Returns whether this node's cluster has given up the etcd of a generation."""
+        if found.id != self._me.id or found.cluster is None or generation is None:
             return False
         recorded = found.cluster.generation
-        return recorded != self._generation and not self._generation.outdates(recorded)
+        return recorded != generation and not generation.outdates(recorded)
+
+    def belongs_to(self, generation: Generation) -> bool:
+        """Returns whether no other cluster and no later generation has the store. Blocks. Raises StoreError, Owned."""
+        found = self._read()[0]
+        return found is None or (
+            found.id == self._me.id and not self._is_superseded(found, generation)
+        )
 
     def require_no_nesting(self) -> None:
         """Raises Owned if a prefix above or below the store has a live owner."""
@@ -252,7 +259,7 @@ class Ownership:
     def _release(self) -> None:
         self._valid_until_s = float("-inf")
         found, etag = self._read()
-        if found is not None and self._is_superseded(found):
+        if found is not None and self._is_superseded(found, self._generation):
             return
         if found is not None and found.id == self._me.id:
             found = msgspec.structs.replace(self._next_record(found), released=True)

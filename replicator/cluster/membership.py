@@ -15,12 +15,13 @@ import logging
 import math
 import time
 import zlib
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 import msgspec
 import trio
 
-from fs.safety_times import RENEWALS_PER_LEASE, VALID_SHARE
+from fs.safety_times import RENEW_S, RENEWALS_PER_LEASE, VALID_SHARE
 from replicator.cluster.cluster_state import ClusterState
 from replicator.cluster.etcd import (
     RETRY_S,
@@ -96,6 +97,7 @@ class Membership:
 
     `members`: the live nodes by name, as far as this node knows. They are also stored in *state*, so that a new worker
     knows them at once. `lost`: when probes have found nodes dead, also without etcd.
+    *has_store*: in a cluster that heals itself, asks whether the store still belongs to this etcd.
     """
 
     def __init__(
@@ -107,7 +109,10 @@ class Membership:
         lease_s: float,
         *,
         expires: bool = True,
+        has_store: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
+        self._has_store = has_store
+        self._due_s = math.inf  # the next renewal
         self.expires = expires
         self._etcd = etcd
         self._node = node
@@ -177,6 +182,8 @@ class Membership:
     async def _renew(self) -> None:
         if self.has_left:
             return
+        if self.may_be_superseded and not await self.is_confirmed():
+            raise Unavailable("after a long silence, the store has not confirmed this node's etcd")
         began_s, began_ns = boot_time_s(), time.time_ns()
         if not self.expires:
             await self._renew_heartbeat()
@@ -197,6 +204,7 @@ class Membership:
         if not self.has_valid_lease:
             self._steady_since_s = trio.current_time()
         self._valid_until_s = began_s + self.lease_s * VALID_SHARE
+        self._due_s = began_s + self.lease_s / RENEWALS_PER_LEASE
         self._answered_s = time.monotonic()
         self.renewed_ns[self.lease] = began_ns
         record = self._local.describe()
@@ -273,6 +281,15 @@ class Membership:
     def has_valid_lease(self) -> bool:
         """Whether the other nodes still consider this node alive, with a margin."""
         return boot_time_s() < self._valid_until_s
+
+    @property
+    def may_be_superseded(self) -> bool:
+        """Whether this node was silent for so long that other nodes may have begun a new etcd. Its own may answer."""
+        return self._has_store is not None and boot_time_s() > self._due_s + RENEW_S
+
+    async def is_confirmed(self) -> bool:
+        """Returns whether no other etcd can have replaced this one. Raises EtcdError."""
+        return self._has_store is None or await self._has_store()
 
     def has_lapsed(self, within_s: float) -> bool:
         """Returns whether the other nodes may have taken this one for dead in the last seconds."""

@@ -125,6 +125,7 @@ class Agent:
                     if self._healer is not None:
                         rounds.start_soon(self._heal, self._healer, services.cancel_scope)
                         rounds.start_soon(self._spare.run)
+                        rounds.start_soon(self._healer.yield_to_rivals)
                         with trio.move_on_after(STORE_WAIT_S):
                             await self._healer.has_looked.wait()
                     try:

@@ -3,7 +3,7 @@
 Invariants:
 - A node reads the record before it starts etcd, while it has no quorum, and regularly as a member. So the
   requests of an idle cluster do not grow with its size.
-- The member of an outdated generation does not run.
+- The member of an outdated generation does not run. It stops before a node that it cannot hear may begin a new one.
 - The claim is renewed during a takeover, however long that takes.
 """
 
@@ -26,6 +26,7 @@ from mount.daemon.bootstrap import succession
 from mount.daemon.bootstrap.decision import NextStep, Situation, decide, is_stranded, next_record
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.owner_watch import OwnerWatch, address_of
+from mount.daemon.bootstrap.protocol import refuses
 from mount.daemon.bootstrap.roster import Roster, remember_members
 from mount.daemon.bootstrap.spare import Spare
 from mount.daemon.bootstrap.state_dir import CA_KEY, Address, StateDir
@@ -65,7 +66,7 @@ class Healer:
         self._spare = spare
         self._pausing_rounds = pausing_rounds
         self._record: Owner | None = None
-        self._looked_s = -math.inf
+        self._looked_s = self._read_s = -math.inf  # the last attempt, and the last success
         self._has_failed = False
         self.has_looked = trio.Event()
         self.may_run_etcd = state.config().generation.is_ready
@@ -107,6 +108,32 @@ class Healer:
                 self.has_looked.set()
             await trio.sleep(LOOK_S / 8)
 
+    async def yield_to_rivals(self) -> None:
+        """Stops this node's member while it hears neither a listed node nor the store. That node may take over."""
+        unrivalled_s = time.monotonic()
+        while True:
+            await trio.sleep(LOOK_S / 2)
+            is_serving = self.may_run_etcd and self._roster.has_quorum and self._state.is_voter()
+            live = {node.id for node in self._nodes()}
+            missing = [node for node in self._listed() if node.id not in live]
+            if not (is_serving and missing):
+                unrivalled_s = time.monotonic()
+            elif time.monotonic() < max(unrivalled_s, self._read_s) + RENEW_S:
+                pass
+            elif all([await refuses(address_of(node)) for node in missing]):
+                unrivalled_s = time.monotonic()  # their links work, so they would find this quorum
+            else:
+                self.problem = (
+                    f"neither the node at {missing[0].host} nor {self._watch.store.describe()} answers, so other "
+                    "nodes may have restarted etcd; calls wait until the store answers"
+                )
+                await self._stop_etcd()
+
+    async def _stop_etcd(self) -> None:
+        async with self._pausing_rounds():
+            self.may_run_etcd = False
+            await self._etcd.stop(0)
+
     def _is_due(self) -> bool:
         waited_s, view = time.monotonic() - self._looked_s, self._roster.view
         if view is None or not (self._roster.has_quorum and self.may_run_etcd):
@@ -136,7 +163,8 @@ class Healer:
         if has_quorum:  # after a pause of this node, its last round proves nothing
             with contextlib.suppress(EtcdError):
                 await self._roster.read()
-        self._record, self._looked_s = now.record, time.monotonic()
+        self._record = now.record
+        self._looked_s = self._read_s = time.monotonic()
         return now._replace(
             is_mounted=True,
             is_auto=self._state.config().is_auto,
@@ -191,9 +219,7 @@ class Healer:
             f"not answer yet ({nodes}); if this lasts, check the network, and who writes to the store"
         )
         if self.may_run_etcd or self._etcd.pid is not None:
-            async with self._pausing_rounds():
-                self.may_run_etcd = False
-                await self._etcd.stop(0)
+            await self._stop_etcd()
 
     async def _follow(self, address: ClusterAddress) -> None:
         log.warning("following generation %d of etcd", address.generation.number)

@@ -33,7 +33,7 @@ from replicator.cluster.transport.peer_client import PeerClient, PeerKey
 from replicator.replicas.locations import ReplicaLocations
 from replicator.saves.book import SeriesBook
 from replicator.writeback.change_notices import ChangeNotices
-from replicator.writeback.cluster.leader import Leader
+from replicator.writeback.cluster.leader import Leader, has_store
 from replicator.writeback.cluster.store_records import StoreRecords
 
 
@@ -53,6 +53,7 @@ class ClusterNames:
         self.runs_etcd = runs_etcd(settings)
         self._is_job = resources.is_job
         self.heals = self.runs_etcd and uploads is not None and not self._is_job
+        ownership = uploads.claim.ownership if uploads is not None and self.heals else None
         self.background = BackgroundTasks()
         self.membership = Membership(
             etcd,
@@ -61,6 +62,7 @@ class ClusterNames:
             cycles.local_node.stand_in(),
             settings.lease_s,
             expires=math.isfinite(core.patience.lease_s),
+            has_store=None if ownership is None else partial(has_store, etcd, ownership),
         )
         self.hello = Hello(VERSION, identity.cluster, identity.node)
         self.peers = PeerClient(
@@ -119,7 +121,7 @@ class ClusterNames:
                 uploads.publisher,
                 NamesAndRules(self.metadata, access.rules, self.is_in_pair),
                 settings.lease_s,
-                uploads.claim.ownership if self.heals else None,
+                ownership,
             )
             cycles.commits.bind(self.leader)
         self.election = Election(self.membership, self.metadata, self.leader, self.is_in_pair)

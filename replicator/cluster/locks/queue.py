@@ -116,7 +116,9 @@ class EtcdLockQueue:
                     self._own.note_use(is_outdated=is_new)
                     return None
                 if lapsed := [kv for kv in without_twin(lasting, leased) if not self._is_own(kv)]:
-                    if not (expired := list(filter(self._has_expired, lapsed))):
+                    expired = list(filter(self._has_expired, lapsed))
+                    # Without the store, the holder's side of a partition may heal, and keep the lock.
+                    if not (expired and await self._membership.is_confirmed()):
                         return None
                     await self._own.delete(expired)
                     continue

@@ -120,7 +120,12 @@ class ClusterMetadata:
         self.open_files = inodes.open_files
         self.cache = inodes.cache
         self.inodes = inodes
-        self.hard_mount = HardMount(may_wait, lookup_timeout_s, is_offline=len(self.cache) > 0)
+        self.hard_mount = HardMount(
+            may_wait,
+            lookup_timeout_s,
+            lambda: membership.may_be_superseded,
+            is_offline=len(self.cache) > 0,
+        )
         self.admission = admission
         self.transactions = Transactions(
             etcd, me, membership, self.hard_mount, admission, inodes.recover, fault,

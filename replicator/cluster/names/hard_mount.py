@@ -32,9 +32,20 @@ is_reconnecting: ContextVar[bool] = ContextVar("is_reconnecting", default=False)
 
 
 class HardMount:
-    """The state of a node's access to etcd. *is_full*: etcd has refused a change for lack of space."""
+    """The state of a node's access to etcd. *is_full*: etcd has refused a change for lack of space.
 
-    def __init__(self, may_wait: MayWait, lookup_timeout_s: float, *, is_offline: bool) -> None:
+    *may_be_superseded*: see replicator.cluster.membership.
+    """
+
+    def __init__(
+        self,
+        may_wait: MayWait,
+        lookup_timeout_s: float,
+        may_be_superseded: Callable[[], bool],
+        *,
+        is_offline: bool,
+    ) -> None:
+        self._may_be_superseded = may_be_superseded
         self.may_wait = may_wait
         self._lookup_timeout_s = lookup_timeout_s
         self.is_offline, self.is_full = is_offline, False
@@ -77,9 +88,14 @@ class HardMount:
                 finally:
                     self._skipping.remove(scope)
 
+    def _must_wait(self) -> bool:
+        if not self.is_offline and self._may_be_superseded():
+            self.go_offline(NoAnswer("this node was silent for long, and must ask the store first"))
+        return self.is_offline
+
     async def until_online(self, since_s: float) -> None:
         """Raises NoAnswer if a request that has begun at *since_s* may wait no longer."""
-        while self.is_offline:
+        while self._must_wait():
             if not self.may_wait(trio.current_time() - since_s):
                 raise NoAnswer("etcd does not answer")
             with trio.move_on_after(CHECK_S):
@@ -91,7 +107,7 @@ class HardMount:
         """Repeats one request to etcd until it has an answer that counts. Raises EtcdError."""
         while True:
             answer = await self._repeat(request, *arguments)
-            if not self.is_offline or is_reconnecting.get():
+            if is_reconnecting.get() or not self._must_wait():
                 return answer
 
     async def ask[*Arguments, T](

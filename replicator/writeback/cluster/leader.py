@@ -26,10 +26,11 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.metadata.object_table import StoredObject
+from fs.safety_times import RENEW_S
 from fs.storage.base import SPARE
 from fs.storage.owner import Generation
 from fs.storage.ownership import Ownership
-from fs.threads import Signal, in_parts, in_slices, let_others_run
+from fs.threads import Signal, in_parts, in_slices, let_others_run, run_in_thread
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.cluster.gathering import Gathering
 from replicator.cluster.membership import Membership
@@ -281,9 +282,7 @@ class Leader:
         self.changed.send()
         revision = await self._catch_up()
         if self._ownership is not None:
-            kv, _ = await self._etcd.get(GENERATION_KEY)
-            generation = Generation() if kv.value is None else decode(Generation, kv.key, kv.value)
-            self._ownership.begin_term(generation)
+            self._ownership.begin_term(await _generation_of(self._etcd))
             # `Ownership.run` repeats a failure and reports it, but begins only when the node has mounted
             with trio.move_on_after(RENEWAL_S), contextlib.suppress(CkptfsError):
                 await self._ownership.claim_in_turn()
@@ -424,6 +423,19 @@ async def report_missing(etcd: Etcd, key: bytes, found: StoredObject) -> None:
 
 class WrongClusterStore(CkptfsError):
     """The cluster uses another object store."""
+
+
+async def _generation_of(etcd: Etcd) -> Generation:
+    kv, _ = await etcd.get(GENERATION_KEY)
+    return Generation() if kv.value is None else decode(Generation, kv.key, kv.value)
+
+
+async def has_store(etcd: Etcd, ownership: Ownership) -> bool:
+    """Returns whether the store answers, and belongs to the generation of this etcd. Raises EtcdError."""
+    generation = await _generation_of(etcd)
+    with trio.move_on_after(RENEW_S), contextlib.suppress(CkptfsError):
+        return await run_in_thread(ownership.belongs_to, generation, abandon_on_cancel=True)
+    return False
 
 
 async def agree_on_store(etcd: Etcd, mine: str) -> None:

@@ -7,9 +7,11 @@ import select
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
+from fs.safety_times import LEASE_S, RENEW_S
 from mount.system import mounts
 from tests.mount.bootstrap.test_healing import save, send, site  # noqa: F401
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -163,6 +165,24 @@ def test_a_node_founds_the_next_cluster_itself(site, program):  # noqa: F811
     assert evaluate(inside, "open('latest').read()") == "2"
     save(a, "run/latest", "3")
     site.await_stored("run/latest", "3")
+
+
+@pytest.mark.long
+def test_a_paused_cluster_asks_the_store_before_it_answers(site, program):  # noqa: F811
+    """Its etcd has a quorum at once, and its agent stays paused."""
+    a = start_run(site)
+    reader, agent_pid = program(), a.agent()["agent_pid"]
+    send([a], signal.SIGSTOP)
+    until_s = time.monotonic() + RENEW_S + LEASE_S
+    (b,) = site.start("b", "--take-over")
+    save(b, "run/latest", "2")
+    begin(reader, f"open('{a.path}/run/latest').read()")
+    time.sleep(max(0, until_s - time.monotonic()))
+    for pid in {*a.mount.pids()} - {agent_pid}:
+        os.kill(pid, signal.SIGCONT)
+    assert not select.select([reader.stdout], [], [], 5)[0], result(reader)
+    os.kill(agent_pid, signal.SIGCONT)
+    assert result(reader) == "2"
 
 
 @pytest.mark.long
