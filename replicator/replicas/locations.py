@@ -83,6 +83,8 @@ class Members(Protocol):
 
     async def read(self) -> None: ...
 
+    def has_lapsed(self, within_s: float) -> bool: ...
+
 
 class PeerHealth(Protocol):
     """How other nodes answer, as replicator.cluster.transport.peer_client.PeerClient knows it."""
@@ -143,6 +145,11 @@ class ReplicaLocations:
     def arenas(self) -> dict[int, str]:
         """Returns the live nodes by the numbers of their arenas."""
         return self._members.arenas
+
+    async def was_dead_since(self, version: int) -> bool:
+        """Returns whether this node has counted as dead since it wrote a version. Raises EtcdError."""
+        await self._members.read()
+        return self._me.arena not in self.arenas() or self._members.has_lapsed(age_s(version))
 
     def record(self, ino: int) -> Record | None:
         """Returns etcd's record of a file, or None if only this node knows it."""

@@ -1,6 +1,9 @@
-"""Finds the older contents of a file: on this node, on its holders, and in the object store.
+"""Finds the older contents of a file: on this node, on other nodes, and in the object store.
 
-Invariant: a holder or a store that does not answer is an error. It may have the newest contents.
+Invariants:
+- A file never goes back behind contents that a live node or the store has. Each writer chooses its own holders, so all
+  nodes are asked unless the usual places have the direct predecessor of the lost version.
+- A node or a store that does not answer is an error. It may have the newest contents.
 """
 
 import contextlib
@@ -9,7 +12,7 @@ import posixpath
 from fs.metadata.object_table import ObjectTable
 from fs.storage.base import ObjectMissing
 from fs.storage.object_metadata import FILE, parse_metadata
-from fs.threads import run_in_thread
+from fs.threads import for_each, run_in_thread
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.origins import Origin
 from replicator.cluster.names.previous_logs import PreviousCopy
@@ -21,6 +24,7 @@ from replicator.replicas.fallback.plan import File, Offer
 from replicator.replicas.locations import ReplicaLocations
 
 ANSWER_S = 3.0
+CALLS_AT_ONCE = 16
 
 
 class Offers:
@@ -44,11 +48,18 @@ class Offers:
     async def newest(self, file: File) -> Offer | None:
         """Returns the newest contents that are left of a lost file, preferably those on this node."""
         record, names = file.record, self._locations.arenas()
-        others = sorted({*record.holders} & names.keys() - {self._inodes.me.arena})
-        offers = [await self.of_node(names[arena], record) for arena in others]
+        others, offers = names.keys() - {self._inodes.me.arena}, list[Offer | None]()
+
+        async def ask(arena: int) -> None:
+            offers.append(await self.of_node(names[arena], record))
+
+        await for_each(sorted(others & {*record.holders}), ask, CALLS_AT_ONCE)
         offers += [await self._of_object(key, record) for key in self._object_keys(file)]
         if (own := self._previous.offered(record.ino)) is not None:
             offers.insert(0, Offer(own, is_synced=own.is_synced))
+        has_predecessor = any(one and record.follows(one.copy.version) for one in offers)
+        if (record.origin or file.is_log) and not has_predecessor:
+            await for_each(sorted(others - {*record.holders}), ask, CALLS_AT_ONCE)
         newest = max(filter(None, offers), key=lambda offer: offer.closed_ns, default=None)
         return newest and newest._replace(is_synced=any(one and one.is_synced for one in offers))
 

@@ -27,6 +27,8 @@ from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.origins import Origin
 from replicator.cluster.names.previous_logs import goes_on
 from replicator.cluster.names.records import Record
+from replicator.cluster.names.versions import age_s
+from replicator.cluster.transport.lateness import LATE_S
 from replicator.replicas.fallback.results import QUICK_COPY_BYTES, SyncedResults
 from replicator.replicas.fallback.sync_requests import SyncRequests
 from replicator.replicas.locations import ReplicaLocations
@@ -65,15 +67,24 @@ class SyncOrder:
         if not self._is_fresh_part(ino, record):
             await self._requests.wait(ino, record.version)
             self._fresh.pop(ino, None)
-            # The wait also ends if this node is cut off. The others may then have gone back to an older copy.
-            if self._catalog.is_offline or self._inodes.me.arena not in self._locations.arenas():
-                await self._catalog.access.ask(self._catalog.reader.read_inode, record.ino)
-            if (now := self._locations.record(ino)) and now.stands_in_for(record.version):
+            if await self._may_be_lost(ino, record):
                 raise FsError(errno.EIO, "this node has counted as dead before the file had a copy")
             return
         if self._open_files.has_writers(ino):
             self._fresh[ino] = record.version
         self._results.note_fsync(ino)
+
+    async def _may_be_lost(self, ino: int, synced: Record) -> bool:
+        """Returns whether the others may have gone back to an older copy. That also ends the wait of an fsync."""
+        ask, version = self._catalog.access.ask, synced.version
+        if age_s(version) < LATE_S and not self._catalog.is_offline:
+            return False  # no node counts as dead so soon
+        await ask(self._catalog.reader.read_inode, synced.ino)
+        now = self._locations.record(ino)
+        if now is None or now.version == version or (now.follows(version) and not now.is_fallback):
+            return False
+        # Later writes erase the mark of a fallback.
+        return now.stands_in_for(version) or await ask(self._locations.was_dead_since, version)
 
     def _is_fresh_part(self, ino: int, record: Record) -> bool:
         if record.is_log or self._open_files.writer_flags(ino) & os.O_APPEND:
