@@ -281,9 +281,7 @@ class _StoreRun:
             private_mount(settings["empty"], "empty") as empty,
         ):
             for mounted in (full, empty):
-                # lists the bucket while the store still replies
-                os.listdir(mounted.path)
-                mounted.umount(discard=False)
+                mounted.umount_with_listing()
             with serve_silence() as endpoint_url:
                 for mounted in (full, empty):
                     mounted.settings = with_endpoint(mounted.settings, endpoint_url)

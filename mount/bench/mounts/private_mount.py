@@ -63,6 +63,13 @@ class PrivateMount:
             check_pending=False,
         )
 
+    def umount_with_listing(self) -> None:
+        """Unmounts so that the next mount need not ask the store for names. That takes one stored file."""
+        os.listdir(self.path)
+        (self.path / "listed").touch()
+        self.wait_durable()
+        self.umount(discard=False)
+
     def wait_durable(self, name: str = "") -> None:
         """Waits until a file, or everything, is uploaded. Raises CkptfsError on a timeout, or if no rule uploads it."""
         answer = self._ask(WaitRequest(os.fsencode(name), DURABLE_TIMEOUT_S))

@@ -5,7 +5,6 @@ that any operation that waits for the store shows up as slow.
 """
 
 import contextlib
-import os
 import random
 import socket
 from collections.abc import Iterator
@@ -76,8 +75,7 @@ def measure_silent_store(
 @contextlib.contextmanager
 def silence_store(mounted: PrivateMount) -> Iterator[None]:
     """Remounts on a store that never replies, until the end of the block."""
-    os.listdir(mounted.path)  # lists the bucket while the store still replies
-    mounted.umount(discard=False)
+    mounted.umount_with_listing()
     with serve_silence() as endpoint_url:
         mounted.settings = with_endpoint(mounted.settings, endpoint_url)
         mounted.mount()
