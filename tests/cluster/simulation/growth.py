@@ -52,6 +52,7 @@ LIMITS = (
             "replicator.saves.evidence.habits.MAX_REMEMBERED",
             "replicator.cluster.names.cache._MAX_DESCRIBED",
             "replicator.cluster.names.name_reader.MAX_REMEMBERED",
+            "replicator.cluster.names.listed_files.MAX_REMEMBERED",
             "replicator.replicas.placement.MAX_CACHED",
         ),
         4,
