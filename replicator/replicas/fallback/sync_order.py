@@ -63,28 +63,30 @@ class SyncOrder:
         if self._open_files.has_writers(ino):
             self._told.add(ino)
         if (record := self._requests.only_here(ino)) is None:
+            if version := self._requests.overtaken_version(ino):
+                await self._require_kept(ino, version)
             return
         if not self._is_fresh_part(ino, record):
             await self._requests.wait(ino, record.version)
             self._fresh.pop(ino, None)
-            if await self._may_be_lost(ino, record):
-                raise FsError(errno.EIO, "this node has counted as dead before the file had a copy")
+            await self._require_kept(ino, record.version)
             return
         if self._open_files.has_writers(ino):
             self._fresh[ino] = record.version
         self._results.note_fsync(ino)
 
-    async def _may_be_lost(self, ino: int, synced: Record) -> bool:
-        """Returns whether the others may have gone back to an older copy. That also ends the wait of an fsync."""
-        ask, version = self._catalog.access.ask, synced.version
+    async def _require_kept(self, ino: int, version: int) -> None:
+        """Raises FsError if the others may have gone back behind a version. That also ends the wait of an fsync."""
         if age_s(version) < LATE_S and not self._catalog.is_offline:
-            return False  # no node counts as dead so soon
-        await ask(self._catalog.reader.read_inode, synced.ino)
+            return  # no node counts as dead so soon
+        ask = self._catalog.access.ask
+        await ask(self._catalog.reader.read_inode, self._inodes.ino(ino))
         now = self._locations.record(ino)
         if now is None or now.version == version or (now.follows(version) and not now.is_fallback):
-            return False
+            return
         # Later writes erase the mark of a fallback.
-        return now.stands_in_for(version) or await ask(self._locations.was_dead_since, version)
+        if now.stands_in_for(version) or await ask(self._locations.was_dead_since, version):
+            raise FsError(errno.EIO, "this node has counted as dead before the file had a copy")
 
     def _is_fresh_part(self, ino: int, record: Record) -> bool:
         if record.is_log or self._open_files.writer_flags(ino) & os.O_APPEND:

@@ -19,6 +19,7 @@ from fs.threads import Signal, run_in_thread
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.previous_logs import MAX_SYNCED, goes_on
 from replicator.cluster.names.records import Record
+from replicator.cluster.names.versions import arena_of
 from replicator.cluster.transport.messages import CopySynced, PiecesRequest, Refused
 from replicator.cluster.transport.peer_client import CALL_S, PAUSE_S, PeerClient
 from replicator.replicas.fallback.pieces import Pieces, hash_pieces
@@ -66,6 +67,14 @@ class SyncRequests:
 
     def has_waited(self, ino: int) -> bool:
         return ino in self._files
+
+    def overtaken_version(self, ino: int) -> int:
+        """Returns the version of this node's writers if no fsync has waited for it, and a newer one exists; else 0."""
+        record, attr = self._locations.record(ino), self._inodes.index.attr(ino)
+        if record is None or attr is None or not self._open_files.has_writers(ino):
+            return 0
+        is_overtaken = self._files.get(ino, _Synced()).settled < attr.version < record.version
+        return attr.version if is_overtaken and arena_of(attr.version) == self._me.arena else 0
 
     def only_here(self, ino: int) -> Record | None:
         """Returns the record of a file if this node has written its version, and other nodes may lack that."""

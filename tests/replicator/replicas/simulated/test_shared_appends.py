@@ -9,10 +9,13 @@ import pytest
 import trio
 
 from tests.replicator.cluster.simulated.test_flock import File, add
+from tests.replicator.cluster.simulated.test_lost_locks import revoke
 from tests.support.virtual.cluster import LEASE_S, run
+from tests.support.virtual.descriptors import Descriptors
 from tests.support.virtual.network import PEERS, STORE
 from tests.support.virtual.node import ROOT
 from tests.support.virtual.processes import Killed
+from tests.support.virtual.writer import Process
 
 PATH = "run/lines"
 LOG, EDIT = os.O_WRONLY | os.O_APPEND, os.O_RDWR | os.O_APPEND
@@ -113,6 +116,58 @@ def test_fsync_fails_if_others_have_written_on_an_older_copy():
     run(story)
 
 
+def test_fsync_fails_if_a_version_was_lost_before_the_call():
+    async def story(cluster):
+        (victim, other), lines = await add(cluster, 2), Lines(cluster, LOG)
+        await victim.write(PATH, b"first\n")
+        await lines.append(victim)
+        fh = await victim.open(PATH, os.O_APPEND)
+        victim.cut(PEERS)
+        victim.append(fh, b"lost\n")
+        await victim.worker.call(victim.parts.vfs.flush, fh)  # the close of a duplicate
+        await cluster.sleep(2)
+        victim.freeze()
+        await cluster.sleep(2 * LEASE_S)
+        await lines.append(other)
+        victim.heal()
+        await cluster.sleep(5)
+        with pytest.raises(OSError, match="counted as dead"):
+            await victim.worker.call(victim.parts.vfs.fsync, fh)
+
+    run(story)
+
+
+@pytest.mark.xfail(
+    strict=True, reason="the file counts as fenced since its open, not since its lock"
+)
+def test_a_lock_that_is_granted_after_a_lapse_lets_write():
+    """With passthrough, the close of the previous holder publishes the same bytes once more."""
+
+    async def open_file(node):
+        node.parts.cache.manager.admission.why_plain = lambda ino: None  # there is room
+        calls = Descriptors(Process(node), has_passthrough=True)
+        await calls.open(0, PATH, EDIT)
+        return calls, File(node, calls._opens[0][0], 0)
+
+    async def story(cluster):
+        a, b = await add(cluster, 2)
+        await a.write(PATH, b"0\n")
+        (first, held), (second, wanted) = await open_file(a), await open_file(b)
+        await held.lock()
+        revoke(cluster, b)
+        await cluster.sleep(5)
+        await first.write(0, 2, b"a\n")
+        await first.fsync(0)
+        await held.unlock()
+        assert await wanted.lock(wait=True) is None
+        await first.close(0)
+        await second.write(0, 4, b"b\n")
+        await b.worker.call(b.parts.vfs.fsync, wanted.fh)
+        assert await a.read(PATH) == b"0\na\nb\n"
+
+    run(story)
+
+
 def play(seed):
     rng = random.Random(seed)
     flags, locks = rng.choice([(LOG, False), (EDIT, False), (EDIT, True), (LOG, True)])
@@ -125,7 +180,7 @@ def play(seed):
         lines, victim = Lines(cluster, flags, locks=locks), rng.choice(nodes)
         for _ in range(rng.randint(2, 8)):
             await lines.append(rng.choice(nodes))
-            await cluster.sleep(rng.choice([0, 0, 0.5, 3]))
+            await cluster.sleep(rng.choice([0, 0, 0.5, 3, 3 * LEASE_S]))
 
         async def fail():
             await trio.sleep(rng.choice([rng.uniform(0, 0.03), 0.3]))
@@ -155,7 +210,13 @@ def play(seed):
         for node in cluster.reachable():
             assert not (lost := await lines.lost_on(node)), lost
 
-    run(story, seed=seed, has_store=has_store)
+    run(
+        story,
+        seed=seed,
+        has_store=has_store,
+        has_weather=seed % 2 == 1,
+        replicas=1 + (seed % 3 == 2),
+    )
 
 
 @pytest.mark.long
