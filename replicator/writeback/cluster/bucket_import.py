@@ -4,6 +4,7 @@ Invariants:
 - The import runs once, before any node serves files. So no directory is ever half filled, and deleted files do not
   come back. The large directory of a job is only marked, for replicator.writeback.cluster.directory_import.
 - It can be interrupted and repeated, by any node or by several at once. Names that exist are left alone.
+- When one node has finished, the transactions of the others fail: that node may have deleted or renamed files since.
 - A key that cannot be a path (fs.metadata.bucket_entries) is logged, and stays in the bucket. So does an object `a`
   if there are objects below `a/`: as in a single mount, the directory gets the name.
 - The root directory gets its configured owner and mode first, because objects without an owner inherit them.
@@ -94,6 +95,10 @@ class _Found(NamedTuple):
         return [] if found is None else [encode_object(found, number, self.digests)]
 
 
+class _Overtaken(Exception):
+    """Another node has finished the import."""
+
+
 class Importer:
     """Creates the files that the objects of *store* describe.
 
@@ -123,6 +128,7 @@ class Importer:
         self._store = store
         self._next_inos = next_inos
         self._directories: dict[tuple[bytes, ...], Attr] = {}  # with their numbers in the cluster
+        self._is_first_import = False
         self.imported = 0
         self.warnings: list[str] = []
 
@@ -144,8 +150,10 @@ class Importer:
         is_large = is_job and await self._ask(functools.partial(is_large_directory, self._store))
         if is_large and await self._mark_root():
             return
-        await self._import("")
-        await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
+        self._is_first_import = True
+        with contextlib.suppress(_Overtaken):
+            await self._import("")
+            await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
         if self.imported:
             message = "imported %d files and directories from %s"
             log.info(message, self.imported, self._store.describe())
@@ -170,7 +178,9 @@ class Importer:
         if (root := (await self._etcd.get(key))[0].value) is None:
             raise Unavailable("etcd has no root directory")
         marked = records.replace(records.decode(key, root), target=records.UNLISTED_MARK)
-        txn = Txn().require_value(key, root).require_absent(UNLISTED_KEY)
+        txn = (
+            Txn().require_value(key, root).require_absent(UNLISTED_KEY).require_absent(IMPORTED_KEY)
+        )
         txn.require_absent(*below(records.names_head(ROOT_NUMBER)))
         await self._etcd.txn(txn.put(key, records.encode(marked)).put(UNLISTED_KEY, b"done"))
         return await has_store_names(self._etcd)
@@ -333,6 +343,8 @@ class Importer:
 
     async def _commit(self, found: list[_Found]) -> None:
         txn = Txn()
+        if self._is_first_import:
+            txn.require_absent(IMPORTED_KEY).require_absent(UNLISTED_KEY)
         for each in found:
             self._add(txn, each)
         if (await self._etcd.txn(txn)).succeeded:
@@ -340,6 +352,8 @@ class Importer:
                 self.imported += 1
                 if stat.S_ISDIR(each.attr.mode):
                     self._directories[each.parts] = each.attr
+        elif self._is_first_import and await has_store_names(self._etcd):
+            raise _Overtaken
         elif len(found) > 1:  # some of the names exist: create the others one by one
             for each in found:
                 await self._commit([each])
