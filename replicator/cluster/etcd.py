@@ -14,6 +14,7 @@ Invariants:
 import contextlib
 import copy
 import logging
+import math
 import random
 import re
 from collections import deque
@@ -236,19 +237,24 @@ class _Failover:
         self.endpoints = self._read() or list(endpoints)
         self.preferred = self.endpoints[0]
         self.watches: dict[trio.CancelScope, Endpoint] = {}
+        self._served_s = -math.inf  # the last answer of the preferred endpoint that needed a quorum
 
     def _read(self) -> list[Endpoint]:
         return [] if self._directory is None else read_endpoints(self._directory)
 
-    def failed(self, endpoint: Endpoint) -> None:
-        if endpoint == self.preferred:
+    def failed(self, endpoint: Endpoint, reason: str) -> None:
+        """Stays with a member that has only lost a request in an election: the next one may be the dead leader."""
+        is_serving = reason == _TIMED_OUT and trio.current_time() < self._served_s + REQUEST_S / 2
+        if endpoint == self.preferred and not is_serving and "leader changed" not in reason:
             known = self.endpoints = self._read() or self.endpoints
             after = known.index(endpoint) + 1 if endpoint in known else 0
             self.preferred = known[after % len(known)]
 
-    def answered(self, endpoint: Endpoint) -> None:
+    def answered(self, endpoint: Endpoint, path: str) -> None:
         """Ends the watches on endpoints that have failed: a silent member would leave them waiting."""
         if endpoint == self.preferred:
+            if path.startswith("/kv/"):
+                self._served_s = trio.current_time()
             for scope, watched in self.watches.items():
                 if watched != endpoint:
                     scope.cancel()
@@ -287,8 +293,7 @@ class Etcd:
         self._certificates = certificates
         self.load_certificate()
         self._failover = _Failover(endpoints, None if is_pinned else certificates)
-        # after an election, a request may still meet each silent member that the quorum can spare
-        self._give_up_s = give_up_s + REQUEST_S * ((len(endpoints) - 1) // 2)
+        self._election_s = give_up_s
         self._limiter = trio.CapacityLimiter(REQUESTS_AT_ONCE)
         self.requests = self.transactions = self.sent_bytes = 0
         self.watched_bytes = 0  # received by watches
@@ -300,6 +305,11 @@ class Etcd:
         self._trusted = trio.Event()
         self._trusted.set()
         self.distrust()
+
+    @property
+    def _give_up_s(self) -> float:
+        """After an election, a request may still meet each silent member that the quorum can spare."""
+        return self._election_s + REQUEST_S * ((len(self._failover.endpoints) - 1) // 2)
 
     def load_certificate(self) -> None:
         """Uses new connections from now on, with the current certificate."""
@@ -445,6 +455,11 @@ class Etcd:
 
         Returns None if etcd does not report it.
         """
+        found = re.search(rb"(?m)^etcd_server_quota_backend_bytes (\S+)$", await self.metrics())
+        return None if found is None else int(float(found[1]))
+
+    async def metrics(self) -> bytes:
+        """Reads the metrics of one member. Returns nothing if that fails."""
         url = self._url(self._failover.preferred) + "/metrics"
 
         def read() -> bytes:
@@ -452,11 +467,9 @@ class Etcd:
                 return self._http.request("GET", url, timeout=self._give_up_s, retries=False).data
             return b""
 
-        text = b""
         with trio.move_on_after(2 * self._give_up_s):
-            text = await run_in_thread(read, limiter=self._limiter, abandon_on_cancel=True)
-        found = re.search(rb"^etcd_server_quota_backend_bytes (\S+)$", text, re.MULTILINE)
-        return None if found is None else int(float(found[1]))
+            return await run_in_thread(read, limiter=self._limiter, abandon_on_cancel=True)
+        return b""
 
     async def history_hash(self, revision: int) -> HistoryHash:
         """Asks a member as etcd's own check for corruption does. The endpoint must be its port for other members.
@@ -507,11 +520,11 @@ class Etcd:
                 # connecting and each read can take timeout_s; add time to wait for a turn
                 with trio.move_on_after(2 * timeout_s + 1.0):
                     answer = await self._post(endpoint, path, data, timeout_s)
-                    self._failover.answered(endpoint)
+                    self._failover.answered(endpoint, path)
                     return answer
             except _EndpointFailed as error:
                 reason = str(error)
-            self._failover.failed(endpoint)
+            self._failover.failed(endpoint, reason)
             tried += 1
             if tried % len(self._failover.endpoints) == 0:
                 await trio.sleep(min(self._retry_s, max(0.0, deadline_s - trio.current_time())))
@@ -610,7 +623,7 @@ class Etcd:
             raise
         except _EndpointFailed as error:
             if str(error) != _TIMED_OUT:
-                self._failover.failed(endpoint)
+                self._failover.failed(endpoint, str(error))
                 self.distrust()
                 raise Unavailable(f"etcd ({_name(endpoint)}): {error}") from None
         finally:

@@ -163,6 +163,8 @@ class OwnMembership:
         await fetch_authority_key(self._state, [member.address for member in kept])
         certify_host(self._state, self._address.host)
         quota_bytes = await self._roster.etcd.quota_bytes() or 0
+        for member in change.remove:
+            await self._roster.await_unblocked(member, kept)
         await self._remove(change.remove, kept)
         member_id, members = await self._roster.add_learner(self._address)
         quota_bytes = max(quota_bytes, self._state.config().quota_bytes)

@@ -14,6 +14,7 @@ Invariants:
 
 import contextlib
 import math
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -59,6 +60,8 @@ GENERATION, SPARE = _HEAD + b"generation", LIVE + b"spare/"
 PREFIX = prefix_of(DEFAULT_NAME)
 PROBE_S = 2.0
 RETRY_S = 0.05  # a member that starts refuses connections for about this long
+BLOCKED_S = 10.0  # etcd waits 5 s for a write to a member, and 5 s more to close that connection
+SAMPLE_S = 0.25  # a leader sends a heartbeat every 0.1 s, and an idle stream one every 1.7 s
 
 
 class RosterView(NamedTuple):
@@ -217,6 +220,24 @@ class Roster:
         for alarm in answer.get("alarms", []):
             if alarm.get("alarm") == "NOSPACE":
                 await self.etcd.manage("/maintenance/alarm", alarm | {"action": "DEACTIVATE"})
+
+    async def await_unblocked(self, dead: EtcdMember, kept: Sequence[EtcdMember]) -> None:
+        """Waits while the leader is blocked in a write to a *dead* member, whose socket has filled up.
+
+        The removal of that member would wait for the write, and all requests to etcd would wait for the removal.
+        A leader that is not blocked keeps counting heartbeats, as sent or as failed.
+        """
+        leader_id = int((await self.status(kept[0].address)).get("leader", 0))
+        if (leader := next((member for member in kept if member.id == leader_id), None)) is None:
+            return
+        client, samples = self.client_of(leader.address), []
+        counters = rb'etcd_network_peer_sent_\w+_total\{To="%x"\} \S+' % dead.id
+        with trio.move_on_after(BLOCKED_S):
+            while sample := re.findall(counters, await client.metrics()):
+                samples.append(sample)
+                if len(samples) > 2 and samples[-3] != samples[-2] != sample:
+                    return
+                await trio.sleep(SAMPLE_S)
 
     async def remove(self, member: EtcdMember, *, through: EtcdMember) -> None:
         """Removes a member. It exits at once, so another one must get the request."""

@@ -1,12 +1,14 @@
 """Measures how long programs on the surviving nodes wait during scripted faults. It only prints its figures."""
 
 import logging
+import os
+import signal
 import time
 from collections.abc import Sequence
 
 from fs.safety_times import LEASE_S
 from tests.cluster.consistency.clients import PASSED_LOCK
-from tests.cluster.consistency.etcd import FOLLOWER, LEADER
+from tests.cluster.consistency.etcd import FOLLOWER, LEADER, _etcds
 from tests.cluster.consistency.faults import Fault, inflict
 from tests.cluster.consistency.history import Operation
 from tests.cluster.consistency.site import ClientSite
@@ -14,6 +16,7 @@ from tests.cluster.healing.machines import PLACES
 
 STEP_S = 10.0
 ANSWERS = "", "EEXIST", "EAGAIN", "ENOENT"
+SIGNALS = {"kill only etcd": signal.SIGKILL, "stop only etcd": signal.SIGSTOP}
 log = logging.getLogger(__name__)
 
 
@@ -21,17 +24,20 @@ def measure(site: ClientSite, rounds: range) -> None:
     site.start(places=())
     site.step_s = STEP_S
     for _ in rounds:
-        _change_leader(site, Fault("replace", (LEADER,), 2 * LEASE_S))
-        _change_leader(site, Fault("cut", (LEADER,), 2 * LEASE_S))
+        for kind in (*SIGNALS, "replace", "cut"):
+            _change_leader(site, Fault(kind, (LEADER,), 2 * LEASE_S))
         _replace_members(site, Fault("replace", (LEADER, FOLLOWER), LEASE_S / 2))
 
 
 def _change_leader(site: ClientSite, fault: Fault) -> None:
     victims = fault.victims(site.await_roles())
-    site.client_places = _others(victims)
+    site.client_places = PLACES if fault.kind in SIGNALS else _others(victims)
     site.sleep(LEASE_S)
     began_s = time.monotonic()
-    inflict(site, fault, victims)
+    if fault.kind in SIGNALS:
+        _signal_etcd(site, fault, victims[0])
+    else:
+        inflict(site, fault, victims)
     site.sleep(LEASE_S / 2)
     now_s, longest_s = time.monotonic(), dict[str, float]()
     for one in (operations := site.since(began_s - 1)):
@@ -40,7 +46,16 @@ def _change_leader(site: ClientSite, fault: Fault) -> None:
             longest_s[one.kind] = max(longest_s.get(one.kind, 0), took_s)
     errors = [str(one) for one in operations if one.error not in (*ANSWERS, "ENODATA")]
     log.info("%s: the longest calls in seconds: %s; errors: %s", fault, longest_s, errors)
+    log.info("    load of the machine: %.1f on %d cores", os.getloadavg()[0], os.cpu_count())
     site.stop()
+
+
+def _signal_etcd(site: ClientSite, fault: Fault, place: int) -> None:
+    (pid,) = _etcds(site.machines[place].pids())
+    os.kill(int(pid), SIGNALS[fault.kind])
+    site.sleep(fault.for_s)
+    for pid in _etcds(site.machines[place].pids()):
+        os.kill(int(pid), signal.SIGCONT)
 
 
 def _replace_members(site: ClientSite, fault: Fault) -> None:

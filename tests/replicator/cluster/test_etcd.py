@@ -1,6 +1,7 @@
 """The etcd client against a real etcd: transactions, watches, failover, TLS."""
 
 import functools
+import json
 import ssl
 import subprocess
 import time
@@ -15,6 +16,7 @@ import urllib3
 
 from mount.cli.cluster import make_authority, make_node
 from replicator.cluster.etcd import (
+    ENDPOINTS,
     Compacted,
     Etcd,
     EtcdError,
@@ -24,6 +26,7 @@ from replicator.cluster.etcd import (
     Unavailable,
     follow,
 )
+from replicator.cluster.etcd_connections import CallFailed
 from tests.support.services.etcd import EtcdCluster
 from tests.support.services.rgw import free_ports
 from tests.support.waiting import DEADLINE_S
@@ -359,10 +362,16 @@ def test_requests_and_watches_leave_two_silent_members(own_etcd, monkeypatch):
     run(body)
 
 
+@pytest.mark.parametrize("is_own_etcd", [False, True])
 @pytest.mark.parametrize("count", [3, 5])
-def test_a_request_outlasts_an_election_and_the_silent_members(count):
+def test_a_request_outlasts_an_election_and_the_silent_members(count, is_own_etcd, tmp_path):
     """The first member is well, but has passed the request to the leader, whose machine has failed."""
-    client = Etcd([("127.0.0.1", port) for port in range(1, count + 1)])
+    endpoints = [("127.0.0.1", port) for port in range(1, count + 1)]
+    client = Etcd(endpoints)
+    if is_own_etcd:  # the settings name one endpoint, and a file has all
+        (tmp_path / ENDPOINTS).write_text(json.dumps(endpoints))
+        with mock.patch("replicator.cluster.etcd.etcd_context", return_value=None):
+            client = Etcd(endpoints[:1], certificates=tmp_path)
 
     async def call(endpoint, method, request, timeout_s):
         if endpoint[1] <= 1 + count // 2:
@@ -374,6 +383,27 @@ def test_a_request_outlasts_an_election_and_the_silent_members(count):
     with mock.patch.object(client._connections, "call", call):
         trio.run(client.revoke, 7, clock=trio.testing.MockClock(autojump_threshold=0))
     assert client.requests == 2 + count // 2
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+def test_a_client_stays_with_a_member_that_has_a_new_leader(is_silent):
+    client, asked = Etcd([("127.0.0.1", port) for port in (1, 2, 3)]), []
+
+    async def call(endpoint, method, request, timeout_s):
+        asked.append(endpoint[1])
+        if len(asked) > 1:
+            return b""
+        if not is_silent:
+            raise CallFailed(14, "etcdserver: leader changed")
+        await trio.sleep(timeout_s - 0.2)
+        async with trio.open_nursery() as nursery:  # another request, after the election
+            nursery.start_soon(client.compact, 1)
+        await trio.sleep(0.2)
+        raise TimeoutError("timed out")
+
+    with mock.patch.object(client._connections, "call", call):
+        trio.run(client.revoke, 7, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert set(asked) == {1}
 
 
 def test_watch_ends_when_its_member_has_no_leader(own_etcd, monkeypatch):
