@@ -118,6 +118,8 @@ class LockedFiles:
             is_replaced = await self._catch_up(node)
             if is_exclusive and fh & FH_WRITABLE and node not in self._vfs.locked_by_writer:
                 self._vfs.locked_by_writer.add(node)
+                if not self._is_behind(node):
+                    self._open_files.note_lock(node)
                 await self._vfs.wait_finished(node)
                 if node not in self._open_files.logs:
                     await self._vfs.prepare_overwrite(node, is_newest=True)

@@ -218,6 +218,7 @@ class InodeWriter:
         open_s = self._open_files.writing_for_s(node)
         if found is None or found.writer == self._arena_number or open_s is None:
             return False
+        open_s = min(open_s, self._open_files.since_lock_s(node))
         return node not in self._open_files.logs and self._has_lapsed(open_s)
 
     def _require_unrefused(self, node: int, *, yields: bool) -> None:

@@ -137,9 +137,6 @@ def test_fsync_fails_if_a_version_was_lost_before_the_call():
     run(story)
 
 
-@pytest.mark.xfail(
-    strict=True, reason="the file counts as fenced since its open, not since its lock"
-)
 def test_a_lock_that_is_granted_after_a_lapse_lets_write():
     """With passthrough, the close of the previous holder publishes the same bytes once more."""
 

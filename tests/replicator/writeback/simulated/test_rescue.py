@@ -107,7 +107,7 @@ def test_a_replica_does_not_excuse_a_node():
 
     async def story(cluster):
         elected, *_ = nodes = await three_nodes(cluster)
-        fault = cluster.store.plan.fail("put", key="model.pt", times=-1)
+        fault = cluster.store.plan.fail("complete", key="model.pt", times=-1)
         await nodes[1].write("model.pt", WEIGHTS)
         await nodes[1].ask("wait", until="replicated")
         for node in nodes:
