@@ -82,11 +82,15 @@ class Fence(msgspec.Struct, eq=False):
     since: int = 0
     lock: Range | None = None
     names: frozenset[str] = frozenset()
+    seen_ns: int = 0  # only a later version of one of the names is the successor's
 
 
-def holders_of(processes: Processes, pid: int, parent: int, number: InodeNumber) -> set[ProcessId]:
+def holders_of(
+    processes: Processes, pid: int, parent: int, number: InodeNumber, since: int
+) -> set[ProcessId]:
     """Returns the processes that hold the lock of a file, which *pid*, a child of *parent*, has taken."""
-    if (locker := processes.find(pid) if pid else ProcessId(0)) is not None:
+    locker = processes.find(pid) if pid else ProcessId(0)
+    if locker is not None and not (parent and locker.born > since):  # else the pid is used again
         return {locker}
     # A lock belongs to its open file. After `exec 9>FILE; flock 9`, the shell has it.
     holders = {
@@ -145,11 +149,13 @@ class Fences:
     def forget_writers(self, node: int) -> None:
         self._openers.pop(node, None)
 
-    def note_weights(self, op: Op, names: Collection[str], *, is_written: bool) -> None:
+    def note_weights(
+        self, op: Op, names: Collection[str], *, is_written: bool, mtime_ns: int = 0
+    ) -> None:
         """Decides the fences that depend on one of a file's *names*. A process that loads it has seen the new saves."""
         caller = self.processes.caller(op)
         for fence in [one for one in self._fences if not one.names.isdisjoint(names)]:
-            if caller in fence.processes:
+            if caller in fence.processes and (is_written or mtime_ns > fence.seen_ns):
                 self._keep(partial(operator.is_not, fence))
                 if is_written:
                     self.add(Fence(fence.processes, fence.uid, fence.reason))
@@ -191,7 +197,8 @@ class Fences:
 
     def add_lost_lock(self, lock: Range, parent: int, since: int, name: str) -> None:
         """Fences the holders of a lock that was taken at *since* by a child of *parent*. Raises FsError."""
-        holders = holders_of(self.processes, lock.pid, parent, self._index.node_ids.ino(lock.node))
+        number = self._index.node_ids.ino(lock.node)
+        holders = holders_of(self.processes, lock.pid, parent, number, since)
         reason = f"the lock on {name} is lost, and another node may have had it; end the process"
         self.add(Fence(holders, lock.uid, reason, since, lock))
 

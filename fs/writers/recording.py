@@ -294,9 +294,12 @@ class RecordingVfs:
     ) -> contextlib.AbstractContextManager[EntryId | None]:
         return self._recording(self._entry(op, kind, self._paths.key(*place), attr, None))
 
-    def _note_weights(self, op: Op, key: str | None, *, is_written: bool) -> None:
+    def _note_weights(
+        self, op: Op, key: str | None, *, is_written: bool, mtime_ns: int = 0
+    ) -> None:
         if self._vfs.fences and key is not None:
-            self._vfs.fences.note_weights(op, (key, without_step(key)), is_written=is_written)
+            names = key, without_step(key)
+            self._vfs.fences.note_weights(op, names, is_written=is_written, mtime_ns=mtime_ns)
 
     # names
 
@@ -334,7 +337,11 @@ class RecordingVfs:
             await self._vfs.rmdir(parent, name, op)
 
     async def rename(self, source: Place, destination: Place, flags: int, op: Op) -> None:
-        self._note_weights(op, self._paths.key(*destination), is_written=True)
+        self._note_weights(op, target := self._paths.key(*destination), is_written=True)
+        if self._vfs.fences and target and (staged := self._paths.key(*source)):
+            for _, file in self._entries.journal.entries_of(self._writer_of(op)):
+                if file.key.startswith(f"{staged}/"):
+                    self._note_weights(op, target + file.key.removeprefix(staged), is_written=True)
         moved, old = self._index.child(*source), self._index.child(*destination)
         write = moved and self._entry(op, Kind.MOVE, self._paths.key(*destination), moved, old)
         if write is not None:
@@ -363,8 +370,9 @@ class RecordingVfs:
         return fh, attr
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
-        self._note_weights(op, self._key_of(ino), is_written=bool(flags & os.O_ACCMODE))
-        old = self._index.attr(ino)
+        old, is_written = self._index.attr(ino), bool(flags & os.O_ACCMODE)
+        mtime_ns = old.mtime_ns if old else 0
+        self._note_weights(op, self._key_of(ino), is_written=is_written, mtime_ns=mtime_ns)
         replaced = self._with_text(self._key_of(ino), old) if flags & os.O_TRUNC else None
         fh = await self._open_file(ino, flags, op)
         key = self._key_of(ino)

@@ -32,7 +32,8 @@ def without_step(key: str) -> str:
     numbers = Counter(int(digits) for digits in _NUMBER.findall(key) if digits)
     if group := recognise(key) or guess(key):
         numbers -= Counter(group.numbers)
-    return " ".join((role_in_job(key), *map(str, sorted(numbers.elements()))))
+    run = group.directory if group else key.rpartition("/")[0]  # lr_0.1 is not lr_0.3
+    return " ".join((run, role_in_job(key), *map(str, sorted(numbers.elements()))))
 
 
 def _saved_by(writer: Writer) -> list[Write]:

@@ -139,15 +139,15 @@ def wait(
 
     Example: ckptfs wait /fsx/me/run/step_100 --until durable --timeout 10m
     """
-    with _limit_in_job(paths[0], timeout_s, as_json=as_json):
+    with _limit(paths[0], timeout_s, as_json=as_json):
         for path in paths:
             click.Path().convert(path, None, click.get_current_context())
         return wait_for(paths, until, timeout_s, quiet=quiet, as_json=as_json)
 
 
 @contextlib.contextmanager
-def _limit_in_job(path: str, timeout_s: float | None, *, as_json: bool) -> Iterator[None]:
-    """Ends the command some time after its timeout. In a job, even the lookup of a path can wait without a limit."""
+def _limit(path: str, timeout_s: float | None, *, as_json: bool) -> Iterator[None]:
+    """Ends the command some time after its timeout. In an outage, even the lookup of a path waits without a limit."""
 
     def give_up() -> None:
         say_error(f"{path}: timed out; the mount waits for the store, etcd or another node")
@@ -158,7 +158,7 @@ def _limit_in_job(path: str, timeout_s: float | None, *, as_json: bool) -> Itera
         os._exit(EXIT_TIMED_OUT)
 
     timer = threading.Timer(min((timeout_s or 0) + LATE_S, threading.TIMEOUT_MAX), give_up)
-    if timeout_s is not None and "CKPTFS_DIR" in os.environ:
+    if timeout_s is not None:
         timer.start()
     try:
         yield

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from mount.cli.checkpoints.run_status import RunStatus
 
 RUN_S = 25.0  # for the examination of a run; it may wait for the lease of a frozen node
+LOOKUP_S = 10.0  # longer than an election in etcd
 EXAMINER = "examiner"
 RUN_PROBLEMS = 3
 TITLE = 17  # columns
@@ -89,7 +90,7 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     """
     if mountpoint is not None:
         try:
-            run, relative = find_run(mountpoint)
+            run, relative = _find_run_or_mount(mountpoint)
         except run_dir.NoSuchMount:
             from mount.cli.login_status import show_directory  # slow to import
 
@@ -131,6 +132,24 @@ def find_run(path: str) -> tuple[run_dir.RunDir, str]:
         if relative != run.top or os.path.basename(path) == ".":
             return run, relative
     return run, ""
+
+
+def _find_run_or_mount(path: str) -> tuple[run_dir.RunDir, str]:
+    """Like `find_run`, but returns only the mount if that does not look up the path, as in an outage."""
+
+    def look() -> None:
+        with contextlib.suppress(CkptfsError, OSError):  # the second attempt reports it
+            find_run(path)
+
+    if mountpoint := mounts.mountpoint_above(path):
+        (thread := threading.Thread(target=look, name=EXAMINER, daemon=True)).start()
+        thread.join(LOOKUP_S)
+        if thread.is_alive():
+            say_warnings(
+                [f"{path}: its lookup still waits after {LOOKUP_S:.0f} s; showing its mount"]
+            )
+            return run_dir.find(mountpoint), ""
+    return find_run(path)
 
 
 def _examine_run(path: str, *, has_store: bool) -> RunStatus | None:

@@ -17,7 +17,7 @@ from fs.posix.fences import Fence, ProcessId, holders_of
 from fs.posix.lock_queue import Claim
 from fs.types import InodeNumber
 from fs.writers import journal
-from fs.writers.writes import Writer
+from fs.writers.writes import Write, Writer
 
 REASON = "its {} ended with the node's earlier cluster; end the process"
 
@@ -33,21 +33,22 @@ def fences_for(index: Index) -> list[Fence]:
         if is_running(writer) and (process := processes.find(writer.pid)):
             found.append(Fence({process}, writer.uid, REASON.format("saves have")))
     for pid, parent, uid, number, since in set(_locks(index)):
-        holders = holders_of(processes, pid, parent, number)
+        holders = holders_of(processes, pid, parent, number, since)
         found.append(Fence(holders, uid, REASON.format("lock has"), since))
     # The processes of other PID namespaces count as one, whose fence would never end.
     return [fence for fence in found if ProcessId(0) not in fence.processes]
 
 
 def _savers(index: Index) -> list[Writer]:
-    """Returns the processes in the journal that have changed something. Others have only loaded weights."""
+    """Returns the processes in the journal that have saved weights."""
     writers, have_changes = {}, set()
     for name, value in index.notes(journal.NOTE).items():
         with contextlib.suppress(ValueError, msgspec.MsgspecError):  # a row of no process
-            number, serial, row = journal.decode_row(name, value)
+            number, _, row = journal.decode_row(name, value)
             if isinstance(row, Writer):
                 writers[number] = row
-            if serial or (isinstance(row, Writer) and row.edits):
+            is_save = isinstance(row, Write) and row.is_data
+            if is_save or (isinstance(row, Writer) and row.edits):
                 have_changes.add(number)
     return [writers[number] for number in writers.keys() & have_changes]
 

@@ -86,6 +86,20 @@ def resolve_parents(path: str) -> str:
     return os.path.join(os.path.realpath(parent), name)
 
 
+def mountpoint_above(path: str, links_left: int = 40) -> str:
+    """Returns the first ckptfs mountpoint on a path, or "". Looks up no name inside it."""
+    targets, above = {entry.target for entry in mounts() if entry.kind == FUSE_TYPE}, "/"
+    names = os.path.abspath(path).split("/")
+    for count, name in enumerate(names, 1):
+        if (above := os.path.join(above, name)) in targets:
+            return above
+        if os.path.islink(above) and links_left:
+            return mountpoint_above(
+                os.path.join(above, "..", os.readlink(above), *names[count:]), links_left - 1
+            )
+    return ""
+
+
 def mount_at(target: str) -> MountEntry | None:
     """Returns the topmost mount at the real path *target*, or None."""
     found = [entry for entry in mounts() if entry.target == target]

@@ -182,8 +182,13 @@ class Membership:
     async def _renew(self) -> None:
         if self.has_left:
             return
-        if self.may_be_superseded and not await self.is_confirmed():
-            raise Unavailable("after a long silence, the store has not confirmed this node's etcd")
+        if self.may_be_superseded:
+            asked_s = boot_time_s()
+            if not await self.is_confirmed():
+                raise Unavailable(
+                    "after a long silence, the store has not confirmed this node's etcd"
+                )
+            self._due_s = asked_s  # also if etcd is too full for a new lease
         began_s, began_ns = boot_time_s(), time.time_ns()
         if not self.expires:
             await self._renew_heartbeat()
@@ -227,6 +232,8 @@ class Membership:
             record = decode(NodeRecord, kv.key, kv.value) if kv.value else None
         if record is None or record.incarnation == self._local.describe().incarnation:
             self._rival = None
+            if record is not None and not (self.lease or record.is_dead):
+                self.renewed_ns[0] = time.time_ns()  # the lease of the last worker lives
             return
         self._rival = self._rival or (record.address, trio.current_time())
         raise Unavailable(f"another mount uses the name of node {self._node}")

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from fs.posix.fences import Fence, ProcessId
 from fs.posix.locks import FileLocks
+from fs.safety_times import CLOCK_SKEW_S
 from fs.types import InodeNumber
 from fs.writers.journal import Journal
 from fs.writers.known import KnownWriters
@@ -38,15 +39,22 @@ class Fencing:
             self._fences.refuse_abandoned()
             if time.time_ns() - seen_ns < self._membership.lease_s * 1e9:
                 return  # etcd has revoked the lease by mistake, perhaps those of all nodes
-        await self._fence_replaced(seen_ns or time.time_ns())
+        await self._fence_replaced(seen_ns or time.time_ns(), seen_ns or 0)
 
-    async def _fence_replaced(self, seen_ns: int) -> None:
+    async def _fence_replaced(self, seen_ns: int, away_ns: int) -> None:
         if not any(self._process_of(writer, seen_ns) for writer in self._journal.writers()):
             return
         known = KnownWriters()
         await WriterRecords(self._etcd, known).load()
         arenas = known.arenas() - {self._journal.arena}
         others = [writer for arena in sorted(arenas) for writer in known.of_arena(arena)]
+        # a job that has started and resumed while this node was there has not replaced it
+        since_ns = away_ns - CLOCK_SKEW_S * 1e9
+        others = [
+            one
+            for one in others
+            if max([one.born_ns, *(read.ended_ns for read in one.reads)]) > since_ns
+        ]
         local = self._journal.writers()
         for writer in local:
             process = self._process_of(writer, seen_ns)
@@ -56,7 +64,8 @@ class Fencing:
                     f"process {found.rival.pid} on node {node} has taken over its saves "
                     f"({found.key}); end the old job"
                 )
-                self._fences.add(Fence({process}, writer.uid, reason, names=found.names))
+                fence = Fence({process}, writer.uid, reason, names=found.names, seen_ns=seen_ns)
+                self._fences.add(fence)
 
     def _process_of(self, writer: Writer, seen_ns: int) -> ProcessId | None:
         """Returns a process that can still change something, and is not fenced yet."""

@@ -29,6 +29,7 @@ class Readmission:
         self._judge = judge
         self._lease = 0
         self._is_expired = False
+        self._ended = 0  # the last lease after which a full etcd has granted none
         self._judging = trio.Lock()
 
     @property
@@ -52,6 +53,11 @@ class Readmission:
                     if self._lease != (lease := membership.lease) or self._is_expired:
                         await self._judge.judge(membership.renewed_ns.get(self._lease))
                         self._lease, self._is_expired = lease, False
+        if self._lease not in (0, self._ended) and not (membership.has_left or self.is_current):
+            async with self._judging:  # a fenced process must not delete either
+                with contextlib.suppress(OutOfSpace):
+                    await self._judge.judge(membership.renewed_ns.get(self._lease))
+                self._ended = self._lease
         return 0
 
     async def run(self) -> None:

@@ -3,13 +3,14 @@
 import contextlib
 from collections.abc import Container
 
+from fs.safety_times import RETURN_S
 from fs.threads import Signal, in_slices
 from fs.writers.known import KnownWriters
 from replicator.cluster.etcd import Etcd, Kv, Txn, below, follow
 from replicator.cluster.names.journal_rows import WRITERS, rows_head
 from replicator.saves.cluster.keys import parse_arena_key
 
-KEPT_NS = 3600 * 10**9  # the other ranks of a lost node's job can hang for this long
+KEPT_NS = int(RETURN_S) * 10**9  # a suspended node must still find its successor
 
 
 class WriterRecords:

@@ -1,5 +1,6 @@
 """While etcd is unreachable, calls wait, and open files go on."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -121,6 +122,33 @@ def test_latest_waits_for_etcd(pair: Pair) -> None:
         finally:
             pair.restart_etcd()
     assert latest.result().stdout.startswith(f"{pair.b}/step_2.dat ")
+
+
+@pytest.mark.long
+def test_commands_on_a_run_end_without_etcd(pair: Pair, start, tmp_path) -> None:
+    (run := pair.a / "team/run").mkdir(parents=True)
+    (link := tmp_path / "link").symlink_to(run.parent)
+    pair.stop_etcd()
+    waiting = start("os.listdir(path)", run)
+    for path in (run, link / "run"):
+        assert f"(pid {waiting.pid})" in pair.one.cli("status", str(path)).stdout
+    assert pair.one.cli("wait", str(run), "--timeout", "1s", check=False).returncode == 5
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="os.path.isfile takes EINTR for a missing file")
+def test_a_handled_ctrl_c_hides_no_file(pair: Pair, start) -> None:
+    (pair.a / "latest").touch()
+    pair.stop_etcd()
+    line = "signal.signal(2, lambda *_: None); print(flush=True); print(os.path.isfile(path))"
+    job = start(line, pair.a / "latest")
+    job.stdout.readline()
+    wait_until(lambda: str(job.pid) in pair.one.cli("status", str(pair.a)).stdout, "its wait")
+    job.send_signal(signal.SIGINT)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        job.wait(10)
+    pair.restart_etcd()
+    assert job.communicate(timeout=DEADLINE_S)[0] == "True\n"
 
 
 def test_a_signal_ends_a_wait(pair: Pair, start) -> None:
