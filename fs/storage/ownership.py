@@ -203,10 +203,10 @@ class Ownership:
                     log.warning("%s", self._sharing_text())
                 return
             if self._is_owner:
-                self._replaced = (
-                    f"{store} was taken over by {found.name}: unmount one of the two, then remount the other with "
-                    "--take-over"
-                )
+                advice = "unmount one of the two, then remount the other with --take-over"
+                if self._generation is not None:
+                    advice = "this node joins the next cluster by itself"
+                self._replaced = f"{store} was taken over by {found.name}: {advice}"
                 raise Owned(self._replaced)
             if not self._takes_over and not found.may_be_replaced_by(self._me):
                 raise Owned(found.refusal(self._store), STORE_OWNED)

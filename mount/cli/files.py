@@ -13,7 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Literal
+from typing import Literal
 
 import click
 import msgspec
@@ -25,6 +25,7 @@ from mount.cli.checkpoints.finder import unfinished_save
 from mount.cli.unsaved import unsaved_line, unsaved_row
 from mount.console.output import (
     Duration,
+    UncheckedPath,
     age_text,
     count_text,
     json_option,
@@ -101,15 +102,8 @@ def _with_link_targets(paths: tuple[str, ...]) -> list[str]:
     return found
 
 
-class _UncheckedPath(click.Path):
-    """Is not looked up while the arguments are parsed, which is before any timeout runs."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return value
-
-
 @click.command(short_help="Wait until files are durable or replicated.")
-@click.argument("paths", nargs=-1, required=True, type=_UncheckedPath())
+@click.argument("paths", nargs=-1, required=True, type=UncheckedPath())
 @click.option(
     "--until",
     type=Choice(["local", "replicated", "durable"]),

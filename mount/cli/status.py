@@ -21,6 +21,7 @@ from fs.errors import CkptfsError
 from mount.console.output import (
     JOB_RAM,
     LISTED,
+    UncheckedPath,
     age_text,
     count_text,
     duration_text,
@@ -66,7 +67,7 @@ PLAIN_REASONS = {
 
 
 @click.command(short_help="Say whether a run is safe, or show mounts and their problems.")
-@click.argument("mountpoint", metavar="[PATH]", required=False, type=click.Path())
+@click.argument("mountpoint", metavar="[PATH]", required=False, type=UncheckedPath())
 @click.option(
     "-v", "--verbose", is_flag=True, help="Also show the I/O path and the checks of memory."
 )
@@ -149,6 +150,7 @@ def _find_run_or_mount(path: str) -> tuple[run_dir.RunDir, str]:
                 [f"{path}: its lookup still waits after {LOOKUP_S:.0f} s; showing its mount"]
             )
             return run_dir.find(mountpoint), ""
+    click.Path()(path)  # refuses one that this user may not read
     return find_run(path)
 
 

@@ -43,6 +43,13 @@ _UNBREAKABLE = (
 )
 
 
+class UncheckedPath(click.Path):
+    """Is not looked up while the arguments are parsed, which is before any timeout runs."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value
+
+
 class Duration(_Parameter):
     """Option type: converts "90", "90s", "1h30m" or "2 days" to seconds."""
 

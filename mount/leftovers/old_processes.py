@@ -5,6 +5,7 @@ set aside, or delete the last one that the store has.
 """
 
 import contextlib
+import time
 from collections.abc import Iterator
 
 import msgspec
@@ -17,6 +18,7 @@ from fs.posix.fences import Fence, ProcessId, holders_of
 from fs.posix.lock_queue import Claim
 from fs.types import InodeNumber
 from fs.writers import journal
+from fs.writers.rivals import without_step
 from fs.writers.writes import Write, Writer
 
 REASON = "its {} ended with the node's earlier cluster; end the process"
@@ -29,9 +31,12 @@ def fences_for(index: Index) -> list[Fence]:
     found = [
         Fence(one.processes, one.uid, one.reason, one.since) for one in standing if not one.names
     ]
-    for writer in _savers(index):
-        if is_running(writer) and (process := processes.find(writer.pid)):
-            found.append(Fence({process}, writer.uid, REASON.format("saves have")))
+    for writer, has_saved in _writers(index):
+        # A job that has only loaded looks like an evaluator, until it writes such weights.
+        names = frozenset(() if has_saved else map(without_step, writer.loaded))
+        if (has_saved or names) and is_running(writer) and (process := processes.find(writer.pid)):
+            reason = REASON.format("saves have" if has_saved else "weights have")
+            found.append(Fence({process}, writer.uid, reason, names=names, seen_ns=time.time_ns()))
     for pid, parent, uid, number, since in set(_locks(index)):
         holders = holders_of(processes, pid, parent, number, since)
         found.append(Fence(holders, uid, REASON.format("lock has"), since))
@@ -39,8 +44,8 @@ def fences_for(index: Index) -> list[Fence]:
     return [fence for fence in found if ProcessId(0) not in fence.processes]
 
 
-def _savers(index: Index) -> list[Writer]:
-    """Returns the processes in the journal that have saved weights."""
+def _writers(index: Index) -> list[tuple[Writer, bool]]:
+    """Returns the processes in the journal, and whether each has saved weights."""
     writers, have_changes = {}, set()
     for name, value in index.notes(journal.NOTE).items():
         with contextlib.suppress(ValueError, msgspec.MsgspecError):  # a row of no process
@@ -50,7 +55,7 @@ def _savers(index: Index) -> list[Writer]:
             is_save = isinstance(row, Write) and row.is_data
             if is_save or (isinstance(row, Writer) and row.edits):
                 have_changes.add(number)
-    return [writers[number] for number in writers.keys() & have_changes]
+    return [(writer, number in have_changes) for number, writer in writers.items()]
 
 
 def _locks(index: Index) -> Iterator[tuple[int, int, int, InodeNumber, int]]:

@@ -53,6 +53,17 @@ def test_a_launcher_and_an_evaluator_go_on_in_the_next_cluster(site, program):  
     assert results == {"the next trainer": "0", "the evaluator": "1"}
 
 
+def test_a_job_that_has_loaded_old_weights_overwrites_no_newer_ones(site, program):  # noqa: F811
+    a = start_run(site)
+    first, resumed = program(a.path / "run"), program(a.path / "run")
+    assert evaluate(first, SAVE.format(2)) == "70000"
+    assert evaluate(resumed, "len(pathlib.Path('step_2/model.pt').read_bytes())") == "70000"
+    a.mount.cli("wait", str(a.path))
+    with store_taken(site, a, "b", "8"):
+        pass
+    assert evaluate(resumed, SAVE.format(3)) == "Input/output error"
+
+
 def test_calls_go_on_when_the_store_is_back(site):  # noqa: F811
     """One of three nodes hangs during an outage of the store, so that the others stop etcd. The store returns."""
     a, b, c = site.start("abc")
