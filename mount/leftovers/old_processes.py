@@ -28,9 +28,8 @@ def fences_for(index: Index) -> list[Fence]:
     """Returns the fences that stand in the index of an arena without a worker, and those for its savers and lockers."""
     processes = ProcessTable(dict)
     standing = msgspec.json.decode(index.note(fences.NOTE) or b"[]", type=list[Fence])
-    found = [
-        Fence(one.processes, one.uid, one.reason, one.since) for one in standing if not one.names
-    ]
+    # The locks ended with the cluster, so no release will lift a fence.
+    found = [msgspec.structs.replace(fence, lock=None) for fence in standing]
     for writer, has_saved in _writers(index):
         # A job that has only loaded looks like an evaluator, until it writes such weights.
         names = frozenset(() if has_saved else map(without_step, writer.loaded))
