@@ -59,6 +59,19 @@ def pointer_problem(run: RunDir, directory: Directory) -> str:
     return ""
 
 
+def may_lag_in_store(directory: Directory, *, is_uploading: bool) -> bool:
+    """Returns whether the store may have an earlier version of a tracker, such as `latest`.
+
+    A symlink has no state of upload, so it counts while the keeper has a target for the store (*is_uploading*).
+    """
+    return any(
+        is_uploading if entry.kind == "symlink" else not entry.durable
+        for entry in directory.others(())
+        if entry.kind in ("file", "symlink")
+        if _is_tracker(name := os.fsdecode(entry.name), entry) and not is_best(name)
+    )
+
+
 def read_pointer(path: str, *, is_link: bool) -> str:
     """Returns the target of a symlink, or the text of a file. Raises OSError."""
     if is_link:

@@ -4,6 +4,7 @@ Invariants:
 - A run, and each save, is safe only if each of its files is. Names only choose the save that the answer speaks of.
 - The answer is about the save that the job will load. So it follows pointers, and needs proof that no file is missing.
 - The keeper adds the saves that the job has deleted or overwritten, and that are still kept.
+- While the store may lack the newest `latest`, no numbered save after the keeper's safe one counts as stored.
 """
 
 import contextlib
@@ -22,7 +23,7 @@ from fs.checkpoints.names import is_best, recognise
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
-from mount.cli.checkpoints.pointer_check import pointer_problem
+from mount.cli.checkpoints.pointer_check import may_lag_in_store, pointer_problem
 from mount.cli.checkpoints.store_view import ask_store
 from mount.console.output import count_text
 from mount.protocol.answers import MAX_LISTED, CheckpointsAnswer, FileReport, KeptSaves
@@ -167,7 +168,13 @@ def run_status(
     for save in saves:
         _add_listed_save(status, save)
     broken_ns = {key_of(_in(top, path)): at_ns for path, at_ns in _broken_since(saves, others)}
-    _add_kept_saves(status, run, facts.kept, numbered.relative, fixed_home, broken_ns)
+    stored = _add_kept_saves(status, run, facts.kept, numbered.relative, fixed_home, broken_ns)
+    if stored and status.in_store and () < stored.numbers < status.in_store.numbers:
+        # A forced cut has uploaded step_4/ with the target step_3/. The store's `latest` names step_3/, so the job
+        # would resume from that, and nothing keeps step_4/ once the job deletes it.
+        is_uploading = any(series.uploading_ns for series in facts.kept)
+        if any(may_lag_in_store(one, is_uploading=is_uploading) for one in (top, numbered)):
+            status.in_store = stored
     _add_distances(status)
     _add_other_files(status, run, top, files)
     # They can also concern a small file, or a save that is not the newest in the directory.
@@ -385,10 +392,10 @@ def _add_kept_saves(
     home: str,
     fixed_home: str | None,
     broken_ns: dict[str, int],
-) -> None:
+) -> RunSave | None:
     """Adds the keeper's numbered saves in the directory *home*, and those under fixed names in *fixed_home*.
 
-    *broken_ns*: since when the save with a key is broken.
+    Returns the newest of them that is in the store. *broken_ns*: since when the save with a key is broken.
     """
     view = MountView(run, home, after_recovery=False)
 
@@ -405,6 +412,7 @@ def _add_kept_saves(
             return None  # a user has deleted it
         return RunSave(group.label, group.entry, at_ns, group.numbers)
 
+    newest_stored = None
     for series in kept:
         stored, replicated = (
             None if save.is_partial else save_of(save.key, save.saved_ns)
@@ -417,10 +425,12 @@ def _add_kept_saves(
             replicated = (
                 None if replicated and half and replicated.path == half.path else replicated
             )
+        newest_stored = _newest([newest_stored, stored])
         status.in_store = _newest([status.in_store, stored])
         status.survives_node = _newest([status.survives_node, stored, replicated])
         if save_of(series.key, 0) is not None:
             status.save_s = status.save_s or series.save_s
+    return newest_stored
 
 
 def _newest(saves: Iterable[RunSave | None]) -> RunSave | None:
