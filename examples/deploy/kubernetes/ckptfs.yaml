@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (37dc84f5241c). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (cf25ab62af96). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace

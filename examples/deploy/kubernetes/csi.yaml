@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (4360fc265700). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (9e6e1013221f). Edit only a copy.
 # The CSI node plugin: mounts volumes for pods, and keeps them working while the node's ckptfs pod is replaced.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (68093ba0c98a). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (319b542c00bc). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace

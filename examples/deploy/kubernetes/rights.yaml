@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (779c2b354a94). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (1eafcb478215). Edit only a copy.
 # The daemon's pod reads the zone of its node, and annotates the node for autoscalers. A role cannot be limited to the
 # pod's own node or to some fields, so an admission policy does that.
 apiVersion: rbac.authorization.k8s.io/v1

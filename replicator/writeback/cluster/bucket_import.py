@@ -95,7 +95,7 @@ class _Found(NamedTuple):
         return [] if found is None else [encode_object(found, number, self.digests)]
 
 
-class _Overtaken(Exception):
+class _ImportEnded(Exception):
     """Another node has finished the import."""
 
 
@@ -151,7 +151,7 @@ class Importer:
         if is_large and await self._mark_root():
             return
         self._is_first_import = True
-        with contextlib.suppress(_Overtaken):
+        with contextlib.suppress(_ImportEnded):
             await self._import("")
             await self._etcd.txn(Txn().put(IMPORTED_KEY, b"done"))
         if self.imported:
@@ -353,7 +353,7 @@ class Importer:
                 if stat.S_ISDIR(each.attr.mode):
                     self._directories[each.parts] = each.attr
         elif self._is_first_import and await has_store_names(self._etcd):
-            raise _Overtaken
+            raise _ImportEnded
         elif len(found) > 1:  # some of the names exist: create the others one by one
             for each in found:
                 await self._commit([each])

@@ -91,7 +91,7 @@ async def close_last(node: FetchNode, ino: int) -> None:
     backings.prepare_release(ino)
     await node.vfs.release(fh)
     await node.arena.reclaimer.wait()
-    with mock.patch.object(backings, "_close_id", os.close):
+    with mock.patch.object(backings, "close_id", os.close):
         backings.close(ino)
     await node.add_durable("next", b"next")  # a writer finds the memory free
 

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (9edd78869b04). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (368b65488963). Edit only a copy.
 # The signer, a pod that issues certificates to the pods of etcd and ckptfs. Only this pod has the private key of the
 # certificate authority (the Secret ckptfs-authority, see docs/internals/deployment.md).
 apiVersion: v1

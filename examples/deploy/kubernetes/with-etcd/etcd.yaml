@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (b981f5844071). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (4f95984fb43a). Edit only a copy.
 # An etcd cluster for ckptfs: three members on three nodes, each with its own volume. Clients need a certificate from
 # the signer (certificates.yaml).
 apiVersion: v1
