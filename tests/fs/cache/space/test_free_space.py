@@ -68,8 +68,9 @@ def test_only_files_that_may_go_count_as_free(nodes) -> None:
         writer = await cluster.elected() if nodes > 1 else members[0]
         for key in ("plain/a", "plain/b", "pinned/a", "never/a", "kept/step_1/model.pt"):
             await writer.write(key, bytes(MIB))
-        for node in members:
-            await node.stat("pinned/a")  # a rule applies on the nodes that know the name
+        for node in members:  # a rule applies on the nodes that know the name
+            await node.stat("pinned/a")
+            await node.stat("kept/step_1/model.pt")
         await cluster.sleep(120)
         for node in members:  # the other node has replicas, and has never heard of their upload
             assert await freed_mib(node) == 2
@@ -89,6 +90,18 @@ def test_only_files_that_may_go_count_as_free(nodes) -> None:
         assert trio.current_time() - began_s <= (1 + LATENESS) * free_space.WAIT_S
 
     run(story, has_store=True, rules=RULES, **({} if nodes > 1 else {"cluster": ""}))
+
+
+@pytest.mark.long
+@pytest.mark.xfail(strict=True, reason="a node applies no rule to a replica whose name it lacks")
+def test_a_pinned_replica_counts_as_used() -> None:
+    async def story(cluster):
+        writer, other = [await cluster.add() for _ in range(2)]
+        await writer.write("pinned/a", bytes(MIB))
+        await cluster.sleep(120)
+        assert await freed_mib(other) == 0
+
+    run(story, has_store=True, rules=RULES)
 
 
 @pytest.mark.slow
