@@ -109,6 +109,9 @@ def _find_first(uploads: list[Difference], obsolete: list[Difference]) -> set[st
     new_files = {found.key for found in new if not found.key.endswith("/")}
     new_above = {above for found in new for above in paths_above(found.key)} - new_files
     replaced = {found.key for found in new if found.old is not None}
+    if blank := {found.key for found in new if _has_no_bytes(found)}:
+        files = PathSet([*(new_files - blank), *(one.key for one in obsolete if one.new is None)])
+        replaced -= {key for key in blank if not files.overlaps(key.rstrip("/"))}
     blocking = set()
     for found in obsolete:
         above = (path for path in paths_above(found.key) if path != found.key)
@@ -126,6 +129,11 @@ def _find_first(uploads: list[Difference], obsolete: list[Difference]) -> set[st
         if is_outdated and (found.new is None or found.has_new_contents):
             first.add(found.key)
     return first
+
+
+def _has_no_bytes(found: Difference) -> bool:
+    """Returns whether a directory or an empty file replaces one. A recovery creates those of a deleted save again."""
+    return found.old is not None and (found.key.endswith("/") or found.old.size == found.size == 0)
 
 
 def _find_staying(
