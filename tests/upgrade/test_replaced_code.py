@@ -68,6 +68,8 @@ def test_each_module_that_the_release_starts_has_a_main(previous):
         starts = re.findall(r'isolated\.command\(\s*(?:"([\w.]+)"|__name__)', path.read_text())
         names |= {name or own for name in starts}
     assert "mount.daemon.worker" in names
+    # Only a `ckptfs mount` of 0.9.0 starts it, and that is unmounted for this upgrade (docs/changelog.md).
+    names.discard("mount.cli.remount")
     for name in names:
         assert callable(importlib.import_module(name).main), name
 

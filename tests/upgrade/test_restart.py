@@ -59,7 +59,7 @@ def test_failed_restart_leaves_the_old_version_serving(site, tmp_path):
     defects = [
         ("fs/metadata/database.py", r"(SCHEMA_VERSION = \d+)", r"\1 + 1", "index format"),
         ("mount/system/shared_state.py", r"(SHARED_FORMAT = \d+)", r"\1 + 1", "shared state"),
-        ("mount/daemon/worker.py", "import ctypes", "import missing", "new worker exited"),
+        ("mount/daemon/worker.py", "import socket", "import missing", "new worker exited"),
         (
             "mount/daemon/worker.py",
             r"node\.recover\(.*",
