@@ -18,6 +18,7 @@ from replicator.cluster.joining import read_members
 from replicator.cluster.locks.claims import LEASED
 from replicator.cluster.schema import prefix_of
 from tests.fs.posix.lib import end_children, outcome, spawn
+from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE_S, wait_until
 
 EX, NB = fcntl.LOCK_EX, fcntl.LOCK_NB
@@ -128,6 +129,7 @@ LAUNCHERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_the_holder_of_a_lost_lock_file_changes_nothing(nodes):
     one, two = nodes.add("a"), nodes.add("b")
@@ -203,7 +205,7 @@ def test_a_job_that_has_lost_its_saves_changes_nothing(nodes):
 
 
 @pytest.mark.timed
-@pytest.mark.parametrize("mode", ["delete", "wal"])
+@pytest.mark.parametrize("mode", ["delete", only_long("wal")])
 def test_sqlite_commits_nothing_under_a_lost_lock(nodes, mode):
     one, two = (nodes.add(name) for name in "ab")
 
