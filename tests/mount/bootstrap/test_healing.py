@@ -5,7 +5,7 @@ import os
 import re
 import signal
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -96,17 +96,19 @@ def test_old_members_with_a_quorum_of_their_own_follow(site):
     (c.path / "deleted").unlink()
     site.await_stored("replaced", "new")
 
-    # while their agents and the winner are stopped, they go on in the old generation
+    # While their agents and the winner are stopped, they go on in the old generation. After a long pause they wait.
     send([c], signal.SIGSTOP)
     for pid in {*a.mount.pids(), *b.mount.pids()} - agents:
         os.kill(pid, signal.SIGCONT)
-    (a.path / "late").write_text("in the old generation")
-    wait_for_text(b, "late", "in the old generation")
-    assert sorted(os.listdir(a.path)) == ["deleted", "late", "replaced"]
-    a.mount.cli("wait", str(a.path), "--timeout", "3s", check=False)
-    assert not (site.store / "late").exists()
-
-    send([a, b, c], signal.SIGCONT)
+    with ThreadPoolExecutor() as pool:
+        try:
+            late = pool.submit((a.path / "late").write_text, "in the old generation")
+            if wait([late], timeout=3).done:
+                a.mount.cli("wait", str(a.path), "--timeout", "3s", check=False)
+            assert not (site.store / "late").exists()
+        finally:
+            send([a, b, c], signal.SIGCONT)
+        late.result()
     c.wait_for_members("abc")
     site.await_stored("late", "in the old generation")
     for one in (a, b, c):
