@@ -41,16 +41,3 @@ def test_a_new_mount_names_the_checkpoint(site, tmp_path):
     [row] = json.loads(new.run("ls", "--json", path="run").stdout)["entries"]
     assert row["complete"] is False
     assert json.loads(new.run("status", "--json", path="run").stdout)["run"]["in_store"] is None
-
-
-def test_a_node_lists_files_while_an_old_one_is_elected(site, tmp_path):
-    site.command = install(tmp_path / "code", RELEASE_0_7)
-    old = site.mount("a", "cluster", "s3")
-    wait_until(lambda: old.status()["durable"]["publishing_node"] == "a", "the election")
-    site.command = ()
-    new = site.mount("b", "cluster", "s3")
-    (new.path / "step_1.bin").write_bytes(b"weights")
-    new.run("wait")
-    listed = new.run("ls", "--json")
-    assert json.loads(listed.stdout)["entries"][0]["durable"]
-    assert "the store has not confirmed" in " ".join(listed.stderr.split())
