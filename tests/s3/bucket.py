@@ -1,6 +1,8 @@
 """Direct access to a bucket, without the fault proxy."""
 
+import contextlib
 import os
+from collections.abc import Callable
 from typing import Any
 
 from fs.storage.base import MANIFESTS, OWNER_KEY
@@ -43,12 +45,17 @@ class Bucket:
 
     def objects(self) -> dict[str, bytes]:
         """Returns the contents of all objects by key."""
-        return {key: self.get(key) for key in self.keys()}
+        return self._contents(lambda key: True)
 
     def markers(self) -> dict[str, bytes]:
         """Returns all keys, with the contents of those objects that name others."""
-        naming = (".metadata", "latest")
-        return {key: self.get(key) if key.endswith(naming) else b"" for key in self.keys()}
+        return self._contents(lambda key: key.endswith((".metadata", "latest")))
+
+    def _contents(self, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
+        """Lists again if a mount has deleted an object since the listing."""
+        while True:
+            with contextlib.suppress(self.client.exceptions.NoSuchKey):
+                return {key: self.get(key) if is_wanted(key) else b"" for key in self.keys()}
 
     def uploads(self) -> list[str]:
         """Returns the keys of the unfinished multipart uploads."""

@@ -63,7 +63,8 @@ class Directory:
         for path in paths_below(self.root, without=".ckptfs"):
             key = str(path.relative_to(self.root))
             if ".ckptfs" not in key and path.is_file():
-                found[key] = path.read_bytes()
+                with contextlib.suppress(FileNotFoundError):  # the mount has just deleted it
+                    found[key] = path.read_bytes()
         return found
 
     def uploads(self) -> list[str]:
