@@ -23,6 +23,7 @@ import click
 
 from fs import presence
 from fs.errors import STORE_LOST, CkptfsError, CodedError
+from fs.storage.directory.share_check import ShareMissing, accept_store
 from mount import lifecycle
 from mount.cli.status import agent_report, report_lines, report_of
 from mount.cli.unsaved import unsaved_line
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 S3_FLAGS = ("endpoint_url", "region", "profile")
 HELP_COLUMN = 24
 LONG_WAIT_S = 5.0  # a script is told of a longer wait for the cluster
+SHARE_WAIT_S, SHARE_LOOK_S = 60.0, 0.5
 SECTIONS = {
     "Common options": "--durable --size --config --read-only",
     "A local disk": "--disk --disk-size",
@@ -251,6 +253,7 @@ def mount(
         lifecycle.prepare_mountpoint(mountpoint, nonempty)
     with ProgressBar("mounting", quiet=as_json or foreground) as bar:
         tell = _WaitReport(bar.show_step, foreground=foreground, quiet=as_json).tell
+        _await_own_share(given.settings, enrolment, tell)
         lane = mount_node(
             mountpoint,
             given,
@@ -299,6 +302,8 @@ def mount_node(
         try:
             with enrolment._replace(run=run).enrolled(given) as loaded:
                 loaded.check_complete()
+                # a new node may only now have learned the store, and has a state directory for its note
+                _await_own_share(loaded.settings, enrolment, enrolment.on_waiting)
                 cluster_id = enrolment.state.config().cluster_id
                 is_kept = (
                     not run.is_live() and lifecycle.find_kept(mountpoint, run.name) is not None
@@ -330,8 +335,34 @@ def mount_node(
     return lane
 
 
+def await_share(store: str, tell: Callable[[str], None], node_folder: Path | None = None) -> None:
+    """Waits until the filesystem of the directory *store* is mounted. Raises CkptfsError."""
+    deadline_s = time.monotonic() + SHARE_WAIT_S
+    while store:
+        try:
+            accept_store(store, node_folder)
+            return
+        except ShareMissing as error:
+            if time.monotonic() > deadline_s:
+                raise CkptfsError(f"gave up after {SHARE_WAIT_S:.0f} s: {error}") from None
+            tell(f"waiting: {error}")
+        time.sleep(SHARE_LOOK_S)
+
+
+def _await_own_share(
+    used: settings.Settings, enrolment: Enrolment | None, tell: Callable[[str], None]
+) -> None:
+    if used.name and run_dir.RunDir(used.name).is_of_job():
+        return  # `ckptfs run` has waited, outside of the job's namespace
+    store, folder = used.store_directory, None
+    if enrolment is not None and enrolment.state.is_enrolled():
+        inherited = settings.Settings(durable=enrolment.state.config().shared.get("durable", ""))
+        store, folder = store or inherited.store_directory, enrolment.state.tls
+    await_share(store, tell, folder)
+
+
 class _WaitReport:
-    """Tells why a node waits for its cluster: on a terminal through *show*, and otherwise in lines."""
+    """Tells why a node waits for its store or its cluster: on a terminal through *show*, and otherwise in lines."""
 
     def __init__(self, show: Callable[[str], None], *, foreground: bool, quiet: bool) -> None:
         self._show = show

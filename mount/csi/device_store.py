@@ -21,9 +21,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
+from fs.mount_table import mount_infos
 from mount.daemon.supervision.store_link import MESSAGE_BYTES, STORE_SUFFIX
 from mount.daemon.supervision.waiting_room import WaitingRoom
-from mount.system import fuse_device, mounts
+from mount.system import fuse_device
 from mount.system.run_dir import RunDir
 from mount.system.shared_state import SHARED_FORMAT
 from mount.system.unix_socket import short_address
@@ -114,7 +115,7 @@ class DeviceStore:
         """Returns whether volumes use the device."""
         with self._changed:
             is_publishing = bool(self._publishing)
-        table = mounts.mount_infos()
+        table = mount_infos()
         own = next((info for info in reversed(table) if info.target == self._mountpoint), None)
         source = fuse_device.source_of(self._run.name)
         if self._device_fd is None or own is None or own.source != source:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from fs.errors import CkptfsError
+from fs.mount_table import mount_infos
 from fs.syscalls import libc
 from mount.csi.device_store import listen
 from mount.node.commands.paths import key_of
@@ -25,7 +26,6 @@ from mount.protocol import client, requests, wire
 from mount.protocol.answers import Answer, CheckpointsAnswer, Notice
 from mount.protocol.errors import CommandError, Denied, UnknownCommand
 from mount.protocol.permissions import Caller, caller_of
-from mount.system import mounts
 from mount.system.run_dir import COMMANDS_SUFFIX, RunDir
 
 ALLOWED = (
@@ -113,9 +113,9 @@ class PodCommands:
         """Returns the directory of a volume of the process *pid* that contains *path*. Raises Denied."""
         if pid == 0:
             raise Denied("permission denied: the plugin does not see this process; give it hostPID")
-        devices = [info.device for info in mounts.mount_infos() if info.target == self._mountpoint]
+        devices = [info.device for info in mount_infos() if info.target == self._mountpoint]
         names = _names(path)
-        for info in mounts.mount_infos(pid):
+        for info in mount_infos(pid):
             root = _names(os.fsencode(info.root))
             if info.device in devices[-1:] and names[: len(root)] == root and b".." not in names:
                 return b"/".join(root)

@@ -4,7 +4,7 @@ import itertools
 import os
 import socket
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import click
@@ -15,7 +15,7 @@ from fs.syscalls import memfd_create
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
 from mount.config.spellings import directory_url, trimmed
-from mount.console.output import warn_of_repeats
+from mount.console.output import say_error, warn_of_repeats
 from mount.run.life import run_job
 from mount.run.meeting.failed_starts import FailedStarts
 from mount.run.mounting import covering
@@ -133,11 +133,15 @@ def run(
     # a directory or a configuration file may be missing on this node only
     with FailedStarts(step, None, covered).told():
         if over is not None:
+            _await_share(os.path.realpath(over))
             covering.require_directory(over, may_create="--read-only" not in options)
         given = _with_absolute_paths(options if over is None else ("--over", over, *options))
         if over is not None:
             mountpoint = Path(over)
-            options += "--durable", covered
+            options += (
+                "--durable",
+                directory_url(os.path.realpath(over)),
+            )  # the share may have links
         loaded, options = _load_settings(context, options)
     settings = loaded.settings
     if (nodes or 1) > 1 and not settings.durable:
@@ -147,6 +151,9 @@ def run(
             "--restart-follows needs --over or --durable: the next start finds the files by their store"
         )
     _require_same_name(settings, mountpoint)
+    if over is None:
+        with FailedStarts(step, None, settings.durable).told():  # writes nothing to the store
+            _await_share(settings.store_directory)
     with FailedStarts(step, settings).told():
         _require_writable(settings)
     arguments = RunArguments(
@@ -166,6 +173,12 @@ def run(
     place = mountpoint and os.path.realpath(mountpoint)
     mount_key = places.store_name(settings), settings.name, settings.read_only, place
     return run_task(tasks, mount_key, command, partial(run_job, arguments), preloads=not no_preload)
+
+
+def _await_share(store: str) -> None:
+    from mount.cli.mount import await_share  # other commands must not be imported early
+
+    await_share(store, cache(say_error))  # says each reason once
 
 
 def _with_absolute_paths(options: Sequence[str]) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from mount.system.mounts import unescape
+from fs.mount_table import unescape
 
 NO_LIMIT_BYTES = 1 << 60  # version 1 reports a number near 2**63 for "no limit"
 # above memory.high the kernel slows processes down almost to a standstill

@@ -8,11 +8,12 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from fs.mount_table import FUSE_TYPE as FUSE_TYPE
+from fs.mount_table import MountInfo, mount_infos, read_table, unescape
 from fs.syscalls import libc
 
 MS_NOSUID, MS_NODEV, MS_NOATIME, MS_REMOUNT = 2, 4, 1024, 32
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
-FUSE_TYPE = "fuse.ckptfs"
 MAX_LISTED = 8  # processes in a message
 
 
@@ -31,21 +32,6 @@ class MountEntry(NamedTuple):
         return int(found[1]) if found else -1
 
 
-class MountInfo(NamedTuple):
-    """A line of mountinfo. *device*: the same for all mounts of a filesystem. *root*: the directory that it shows."""
-
-    device: str
-    root: str
-    target: str
-    source: str
-
-
-def unescape(field: str) -> str:
-    """Decodes a field of /proc/PID/mounts or mountinfo."""
-    raw = re.sub(rb"\\([0-7]{3})", lambda m: bytes([int(m[1], 8)]), os.fsencode(field))
-    return os.fsdecode(raw)
-
-
 def parse_mounts(text: str) -> list[MountEntry]:
     """Parses /proc/PID/mounts, oldest mount first."""
     entries = []
@@ -57,27 +43,9 @@ def parse_mounts(text: str) -> list[MountEntry]:
     return entries
 
 
-def _read_table(path: str) -> str:
-    with open(path, encoding="utf-8", errors="surrogateescape", newline="\n") as table:
-        return table.read()
-
-
 def mounts() -> list[MountEntry]:
     """Returns all mounts that this process sees."""
-    return parse_mounts(_read_table("/proc/self/mounts"))
-
-
-def mount_infos(pid: int | None = None) -> list[MountInfo]:
-    """Returns all mounts that a process sees, by default this one, oldest first. Raises OSError."""
-    infos = []
-    for line in _read_table(f"/proc/{pid or 'self'}/mountinfo").split("\n"):
-        if line:
-            fields = line.split(" ")
-            # the kernel marks a directory whose cached entry was dropped, even if it still exists
-            root = unescape(fields[3]).removesuffix("//deleted")
-            source = fields[fields.index("-", 6) + 2]
-            infos.append(MountInfo(fields[2], root, unescape(fields[4]), unescape(source)))
-    return infos
+    return parse_mounts(read_table("/proc/self/mounts"))
 
 
 def resolve_parents(path: str) -> str:
@@ -165,7 +133,7 @@ def find_other_namespaces(source: str) -> str:
             if namespace in seen:
                 continue
             seen.add(namespace)
-            mounts = parse_mounts(_read_table(f"/proc/{entry}/mounts"))
+            mounts = parse_mounts(read_table(f"/proc/{entry}/mounts"))
             if any((each.source, each.owner) == (source, os.getuid()) for each in mounts):
                 found.append(describe_process(entry))
     return ", ".join(found[:MAX_LISTED])
@@ -187,5 +155,5 @@ def _uses(pid: str, target: str) -> bool:
             if path == target or path.startswith(target.rstrip("/") + "/"):
                 return True
     with contextlib.suppress(OSError):
-        return f" {target.rstrip('/')}/" in _read_table(f"/proc/{pid}/maps")
+        return f" {target.rstrip('/')}/" in read_table(f"/proc/{pid}/maps")
     return False

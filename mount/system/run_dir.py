@@ -34,6 +34,7 @@ import msgspec
 
 from fs import presence
 from fs.errors import CkptfsError
+from fs.mount_table import MountInfo
 from mount.system import logind, mounts, namespaces
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.fuse_device import SOURCE_PREFIX, source_of
@@ -291,7 +292,7 @@ class RunDir:
 class BindMount(RunDir):
     """A running mount, or one of its directories, at another path or in a container."""
 
-    def __init__(self, name: str, base: Path, volume: mounts.MountInfo) -> None:
+    def __init__(self, name: str, base: Path, volume: MountInfo) -> None:
         super().__init__(name, base)
         self.top = volume.root.strip("/") or "."
         self._target = volume.target
@@ -312,7 +313,7 @@ class BindMount(RunDir):
 class PodVolume(BindMount):
     """A mount as a pod sees it: one of its directories, and a socket of `ckptfs csi` for some commands."""
 
-    def __init__(self, name: str, base: Path, volume: mounts.MountInfo) -> None:
+    def __init__(self, name: str, base: Path, volume: MountInfo) -> None:
         super().__init__(name, base, volume)
         self.control = base / f"{name}{COMMANDS_SUFFIX}"
 

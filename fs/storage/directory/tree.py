@@ -2,7 +2,8 @@
 
 Invariants:
 - No symlink below the root is followed. A directory is opened name by name, and is then used through its descriptor.
-- Nothing is written if the root directory was replaced, for example because its disk was unmounted.
+- Nothing is written if the root directory was replaced, for example because its disk was unmounted, or if the
+  disk is missing from the start (fs.storage.directory.share_check).
 - Root's hidden folder is private. That of a user is as open as the root directory, so that colleagues can copy and
   continue the run. A hidden file is then no more readable than the file that it describes.
 """
@@ -25,6 +26,7 @@ from fs.storage.base import (
     StoreRefused,
 )
 from fs.storage.directory.permissions import if_permitted, set_mode
+from fs.storage.directory.share_check import require_share
 from fs.storage.local_ids import is_real_root
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import (
@@ -62,7 +64,7 @@ class Tree:
     def __init__(self, root: bytes) -> None:
         self.root = root
         self.forks: dict[str, bytes] = {}  # keys under other names; see updated_files
-        self._root_ino: int | None = None
+        self._root_ino = 0
 
     def check_key(self, key: str) -> None:
         """Raises StoreRefused if no file can have a key."""
@@ -76,22 +78,22 @@ class Tree:
             raise StoreRefused("the path is too long")
 
     def check_root(self) -> None:
-        """Raises StoreRefused if the root directory is missing or was replaced."""
+        """Raises StoreRefused if the root directory is missing, is not mounted, or was replaced."""
         try:
-            ino = os.stat(self.root).st_ino
+            expected = self._root_ino or require_share(os.fsdecode(self.root)).ino
+            ino = os.stat(self.root + b"/").st_ino  # the slash renews an automount that has expired
         except MISSING as error:
             raise StoreRefused(
                 f"directory {os.fsdecode(self.root)} does not exist: create it, or mount its disk"
             ) from error
         except OSError as error:
             raise os_error(error, f"reading {os.fsdecode(self.root)}") from error
-        if self._root_ino is None:
-            self._root_ino = ino
-        if self._root_ino != ino:
+        if expected not in (0, ino):
             raise StoreRefused(
                 f"directory {os.fsdecode(self.root)} was replaced: is its disk still mounted?"
                 " (if you replaced it on purpose, mount ckptfs again)"
             )
+        self._root_ino = ino
 
     @contextlib.contextmanager
     def directory(self, prefix: str, make: Make | None = None) -> Iterator[bytes]:

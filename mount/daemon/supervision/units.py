@@ -20,6 +20,7 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePath
 
+from fs.mount_table import mount_unit
 from mount.daemon.supervision.signals import SHUTDOWN_SIGNAL
 
 ANSWER_TIMEOUT_S = 5.0
@@ -49,16 +50,6 @@ def unit_in(cgroups: str) -> str:
     # in a container without a cgroup namespace, the path begins with the container's unit on the host
     units = re.findall(r"/_?([^/]+\.(?:service|scope|mount))(?=/|$)", path)
     return str(units[-1]) if units else ""
-
-
-def mount_unit(path: str) -> str:
-    """Returns the name of the unit of a mountpoint, as `systemd-escape --path --suffix=mount` does."""
-    name = re.sub(
-        rb"^\.|[^A-Za-z0-9:_./]",
-        lambda found: b"\\x%02x" % found[0][0],
-        os.fsencode(path.strip("/")),
-    )
-    return f"{name.decode().replace('/', '-') or '-'}.mount"
 
 
 def mounts_above(directories: Iterable[str]) -> list[str]:

@@ -1,0 +1,137 @@
+"""Tells a directory store from the local directory that shows while its filesystem, the *share*, is not mounted.
+
+Invariants:
+- A share is missing if fstab, a systemd unit or this machine's note of the store's last use names a mountpoint above
+  the store, and the store would lie on the filesystem underneath. Files in the local directory prove nothing.
+- Device numbers and server addresses may change, so a note has neither. A note that cannot be written is no error.
+"""
+
+import contextlib
+import ctypes
+import glob
+import hashlib
+import json
+import os
+import socket
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from fs.mount_table import FUSE_TYPE, MountInfo, mount_infos, mount_unit, unescape
+from fs.storage.base import HIDDEN, StoreRefused
+from fs.syscalls import libc
+
+FSTAB, SYSTEM_STATE = "/etc/fstab", "/var/lib"
+# The unit of a package counts only if it is enabled. Generated units only repeat fstab.
+UNIT_FOLDERS = "/etc/systemd/system", "/run/systemd/system", "/etc/systemd/system/*.target.*"
+MAX_NOTES = 100
+_MISSING = "store {}: its filesystem is not mounted on {}; mount it, or {}".format
+
+libc.setmntent.restype = ctypes.c_void_p
+libc.getmntent_r.restype = ctypes.POINTER(ctypes.c_char_p)  # struct mntent begins with its strings
+
+
+class ShareMissing(StoreRefused):
+    """The filesystem of a directory store is not mounted."""
+
+
+class StoreLocation(NamedTuple):
+    """The filesystem of a directory, its path from the root of that filesystem, and its inode (0: unknown)."""
+
+    mountpoint: str
+    kind: str
+    inner_path: str
+    ino: int
+
+
+def require_share(store: str) -> StoreLocation:
+    """Returns the location of the directory *store*. Raises ShareMissing, OSError."""
+    ino = 0
+    with contextlib.suppress(OSError):
+        ino = os.stat(f"{store}/").st_ino  # the slash starts an automount
+    path, table = Path(os.path.realpath(store)), mount_infos()
+    above = [info for info in reversed(table) if path.is_relative_to(info.target)]
+    # the table of a chroot lacks its root
+    holder = max(above, key=lambda info: len(info.target), default=MountInfo("", "/", "/", "", ""))
+    if holder.kind == "autofs":
+        raise ShareMissing(_MISSING(store, holder.target, "repair its automount"))
+    inner = Path(holder.root, path.relative_to(holder.target))
+
+    # A bind mount can show the empty mountpoint too, so follow each path to the directory up to its mount.
+    views = {info.target: info.root for info in [*table, holder] if info.device == holder.device}
+    mounted = {info.target for info in table}  # not resolved: one of them may hang
+    listed = {name if name in mounted else os.path.realpath(name) for name in fstab_mountpoints()}
+    folders = [folder for pattern in UNIT_FOLDERS for folder in glob.glob(pattern)]
+    for target in (target for target, root in views.items() if inner.is_relative_to(root)):
+        alias = Path(target, inner.relative_to(views[target]))
+        for point in map(str, (alias, *alias.parents)):
+            if point in views:
+                break
+            # a masked unit is no regular file
+            units = filter(os.path.isfile, (f"{folder}/{mount_unit(point)}" for folder in folders))
+            if source := FSTAB if point in listed else next(units, ""):
+                raise ShareMissing(_MISSING(store, point, f"remove its entry in {source}"))
+
+    now = StoreLocation(holder.target, holder.kind, str(inner), ino)
+    _compare_with_note(store, now, _own_note(store))
+    return now
+
+
+def accept_store(store: str, node_folder: Path | None = None) -> None:
+    """Checks a store for a new mount, and notes its location. Raises ShareMissing, StoreRefused, OSError.
+
+    *node_folder*: lasts as long as this node belongs to its cluster, and gets a note too.
+    """
+    now, own = require_share(store), _own_note(store)
+    notes = [own, node_folder / own.name] if node_folder else [own]
+    if not now.ino or now.kind == FUSE_TYPE:
+        return  # the mount reports a missing directory, and a job may have covered this one
+    for note in notes:
+        before = _compare_with_note(store, now, note) or now
+        # A container gets the host's empty mountpoint as a volume. Only a cluster needs the very same directory.
+        is_other = before.kind != now.kind or (note != own and before.ino != now.ino)
+        if is_other and before.mountpoint == now.mountpoint and not Path(store, HIDDEN).exists():
+            raise StoreRefused(
+                f"store {store}: not the directory that this machine has used before; mount its filesystem, "
+                f"or if you have replaced it on purpose: rm -f {' '.join(map(str, notes))}"
+            )
+    for note in notes if now.mountpoint != "/" else notes[1:]:
+        with contextlib.suppress(OSError):
+            note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            note.write_text(json.dumps(now))
+            for old in sorted(note.parent.glob("store-*"), key=os.path.getmtime)[:-MAX_NOTES]:
+                old.unlink()
+
+
+def _compare_with_note(store: str, now: StoreLocation, note: Path) -> StoreLocation | None:
+    """Returns the location in a note, if it can be read. Raises ShareMissing."""
+    try:
+        before = msgspec.convert(json.loads(note.read_bytes()), StoreLocation)
+    except OSError, ValueError, msgspec.ValidationError:
+        return None
+    # a container and its host reach the same directory through different mountpoints
+    is_same = (before.kind, before.inner_path) == (now.kind, now.inner_path)
+    if len(now.mountpoint) < len(before.mountpoint) and not is_same:
+        remedy = f"if you have moved the store on purpose: rm {note}"
+        raise ShareMissing(_MISSING(store, before.mountpoint, remedy))
+    return before
+
+
+def _own_note(store: str) -> Path:
+    """Returns the path of this machine's note of a store. No mount's state directory has the name of its folder."""
+    name = f"store-{hashlib.sha256(os.fsencode(os.path.realpath(store))).hexdigest()[:16]}"
+    home = os.path.expanduser("~")
+    if os.access(SYSTEM_STATE, os.W_OK) or not os.path.isabs(home):
+        return Path(SYSTEM_STATE, "ckptfs/+stores", name)
+    return Path(home, ".local/state/ckptfs", socket.gethostname(), "+stores", name)
+
+
+def fstab_mountpoints() -> list[str]:
+    """Returns the absolute mountpoints in fstab, also those with `noauto`: a script may mount them later."""
+    names, entry, line = [], (ctypes.c_void_p * 6)(), ctypes.create_string_buffer(1 << 16)
+    if stream := ctypes.c_void_p(libc.setmntent(os.fsencode(FSTAB), b"re")):
+        while fields := libc.getmntent_r(stream, entry, line, len(line)):
+            names.append(unescape(os.fsdecode(fields[1])))  # libc decodes only four of the escapes
+        libc.endmntent(stream)
+    return [name.rstrip("/") for name in names if name.startswith("/")]
