@@ -61,7 +61,7 @@ def share(mount):
     share = Share(mount.base)
     yield share
     share.detach()
-    share_check._own_note(str(share.point)).unlink()
+    share_check._notes(str(share.point), None)[0].unlink()
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--read-only",), marks=pytest.mark.long)])

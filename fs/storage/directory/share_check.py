@@ -12,6 +12,7 @@ import glob
 import hashlib
 import json
 import os
+import shlex
 import socket
 from pathlib import Path
 from typing import NamedTuple
@@ -45,7 +46,7 @@ class StoreLocation(NamedTuple):
     ino: int
 
 
-def require_share(store: str) -> StoreLocation:
+def require_share(store: str, node_folder: Path | None = None) -> StoreLocation:
     """Returns the location of the directory *store*. Raises ShareMissing, OSError."""
     ino = 0
     with contextlib.suppress(OSError):
@@ -73,8 +74,15 @@ def require_share(store: str) -> StoreLocation:
             if source := FSTAB if point in listed else next(units, ""):
                 raise ShareMissing(_MISSING(store, point, f"remove its entry in {source}"))
 
-    now = StoreLocation(holder.target, holder.kind, str(inner), ino)
-    _compare_with_note(store, now, _own_note(store))
+    now, notes = (
+        StoreLocation(holder.target, holder.kind, str(inner), ino),
+        _notes(store, node_folder),
+    )
+    for before in filter(None, map(_read_note, notes)):
+        # a container and its host reach the same directory through different mountpoints
+        is_same = (before.kind, before.inner_path) == (now.kind, now.inner_path)
+        if len(now.mountpoint) < len(before.mountpoint) and not is_same:
+            raise ShareMissing(_MISSING(store, before.mountpoint, _how_to_forget(notes)))
     return now
 
 
@@ -83,18 +91,17 @@ def accept_store(store: str, node_folder: Path | None = None) -> None:
 
     *node_folder*: lasts as long as this node belongs to its cluster, and gets a note too.
     """
-    now, own = require_share(store), _own_note(store)
-    notes = [own, node_folder / own.name] if node_folder else [own]
+    now, notes = require_share(store, node_folder), _notes(store, node_folder)
     if not now.ino or now.kind == FUSE_TYPE:
         return  # the mount reports a missing directory, and a job may have covered this one
     for note in notes:
-        before = _compare_with_note(store, now, note) or now
+        before = _read_note(note) or now
         # A container gets the host's empty mountpoint as a volume. Only a cluster needs the very same directory.
-        is_other = before.kind != now.kind or (note != own and before.ino != now.ino)
+        is_other = before.kind != now.kind or (note.parent == node_folder and before.ino != now.ino)
         if is_other and before.mountpoint == now.mountpoint and not Path(store, HIDDEN).exists():
             raise StoreRefused(
                 f"store {store}: not the directory that this machine has used before; mount its filesystem, "
-                f"or if you have replaced it on purpose: rm -f {' '.join(map(str, notes))}"
+                f"or {_how_to_forget(notes)}"
             )
     for note in notes if now.mountpoint != "/" else notes[1:]:
         with contextlib.suppress(OSError):
@@ -104,27 +111,24 @@ def accept_store(store: str, node_folder: Path | None = None) -> None:
                 old.unlink()
 
 
-def _compare_with_note(store: str, now: StoreLocation, note: Path) -> StoreLocation | None:
-    """Returns the location in a note, if it can be read. Raises ShareMissing."""
-    try:
-        before = msgspec.convert(json.loads(note.read_bytes()), StoreLocation)
-    except OSError, ValueError, msgspec.ValidationError:
-        return None
-    # a container and its host reach the same directory through different mountpoints
-    is_same = (before.kind, before.inner_path) == (now.kind, now.inner_path)
-    if len(now.mountpoint) < len(before.mountpoint) and not is_same:
-        remedy = f"if you have moved the store on purpose: rm {note}"
-        raise ShareMissing(_MISSING(store, before.mountpoint, remedy))
-    return before
-
-
-def _own_note(store: str) -> Path:
-    """Returns the path of this machine's note of a store. No mount's state directory has the name of its folder."""
+def _notes(store: str, node_folder: Path | None) -> list[Path]:
+    """Returns the paths of the notes of a store: the machine's, and then the node's."""
     name = f"store-{hashlib.sha256(os.fsencode(os.path.realpath(store))).hexdigest()[:16]}"
-    home = os.path.expanduser("~")
-    if os.access(SYSTEM_STATE, os.W_OK) or not os.path.isabs(home):
-        return Path(SYSTEM_STATE, "ckptfs/+stores", name)
-    return Path(home, ".local/state/ckptfs", socket.gethostname(), "+stores", name)
+    base = Path(os.path.expanduser("~/.local/state/ckptfs"), socket.gethostname())
+    if os.access(SYSTEM_STATE, os.W_OK) or not base.is_absolute():
+        base = Path(SYSTEM_STATE, "ckptfs")
+    # the state directories of mounts are there too, and no mount has a "+" in its name
+    return [folder / name for folder in (base / "+stores", node_folder) if folder]
+
+
+def _read_note(note: Path) -> StoreLocation | None:
+    with contextlib.suppress(OSError, ValueError, msgspec.ValidationError):
+        return msgspec.convert(json.loads(note.read_bytes()), StoreLocation)
+    return None
+
+
+def _how_to_forget(notes: list[Path]) -> str:
+    return f"if you have replaced the store on purpose: rm -f {shlex.join(map(str, notes))}"
 
 
 def fstab_mountpoints() -> list[str]:

@@ -220,3 +220,21 @@ def test_an_automount_that_fails_is_no_store(machine, monkeypatch):
     trigger = MountInfo("0:99", "/", str(machine.point), "autofs", "systemd-1")
     monkeypatch.setattr(share_check, "mount_infos", lambda: [*mount_infos(), trigger])
     assert "automount" in refusal(machine.point / "run")
+
+
+@pytest.mark.mount
+def test_a_store_may_be_created_anew_on_its_share(machine):
+    machine.mount_new("tmpfs", machine.point)
+    for _ in range(2):
+        (store := machine.point / "run").mkdir()
+        accept_store(str(store))
+        store.rmdir()
+
+
+@pytest.mark.mount
+def test_one_remedy_lets_a_node_move_its_store(machine):
+    machine.bind(machine.export, machine.point)
+    accept_store(str(machine.point), node := machine.top / "a node")
+    harness.detach(str(machine.point))
+    follow_remedy(refusal(machine.point, node))
+    accept_store(str(machine.point), node)
