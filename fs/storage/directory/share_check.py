@@ -96,8 +96,10 @@ def accept_store(store: str, node_folder: Path | None = None) -> None:
         return  # the mount reports a missing directory, and a job may have covered this one
     for note in notes:
         before = _read_note(note) or now
-        # A container gets the host's empty mountpoint as a volume. Only a cluster needs the very same directory.
-        is_other = before.kind != now.kind or (note.parent == node_folder and before.ino != now.ino)
+        if note.parent == node_folder:  # a cluster needs the very same directory
+            is_other = (before.kind, before.ino) != (now.kind, now.ino)
+        else:  # a container can get the host's empty mountpoint as its volume
+            is_other = before.kind != now.kind and now.mountpoint == os.path.realpath(store)
         if is_other and before.mountpoint == now.mountpoint and not Path(store, HIDDEN).exists():
             raise StoreRefused(
                 f"store {store}: not the directory that this machine has used before; mount its filesystem, "

@@ -246,9 +246,10 @@ class Slurm:
         return f"--ntasks-per-node=1 {self.shared}/ckptfs/bin/ckptfs run --size 256MiB --durable {store} --"
 
     def leftovers(self) -> str:
-        """Returns the files and mounts of jobs on the nodes and in the home."""
+        """Returns the files and mounts of jobs on the nodes and in the home, except the notes of stores."""
         find = (
-            "find /dev/shm .local */.ckptfs-tier/jobs-* -type f; grep ckptfs:job /proc/mounts; true"
+            "find /dev/shm .local */.ckptfs-tier/jobs-* -type f ! -path '*/+stores/*';"
+            " grep ckptfs:job /proc/mounts; true"
         )
         done = self.run("srun", "-N3", "sh", "-c", find)
         assert done.returncode == 0, done.stderr

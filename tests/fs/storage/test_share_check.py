@@ -238,3 +238,11 @@ def test_one_remedy_lets_a_node_move_its_store(machine):
     harness.detach(str(machine.point))
     follow_remedy(refusal(machine.point, node))
     accept_store(str(machine.point), node)
+
+
+@pytest.mark.mount
+def test_a_new_directory_on_a_new_share_may_have_an_old_path(machine):
+    for kind in ("tmpfs", "ramfs"):
+        machine.mount_new(kind, machine.point)
+        (machine.point / "run").mkdir()
+        accept_store(str(machine.point / "run"))
