@@ -131,6 +131,7 @@ def _cause(output: str) -> str:
     with contextlib.suppress(msgspec.DecodeError):
         entry = msgspec.json.decode(line, type=dict[str, object])
         line = ": ".join(str(entry[key]) for key in ("msg", "error") if key in entry)
+        line += "".join(f", {key} {entry[key]}" for key in entry if key.endswith("-version"))
     return line[:300]
 
 

@@ -10,6 +10,7 @@ Invariants:
 
 import contextlib
 import logging
+import re
 from collections.abc import Iterable
 
 import trio
@@ -18,7 +19,7 @@ from fs import presence
 from fs.errors import CkptfsError
 from mount.daemon.bootstrap import plan, protocol
 from mount.daemon.bootstrap.databases import Comparison
-from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
+from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess, find_etcd
 from mount.daemon.bootstrap.plan import EtcdMember
 from mount.daemon.bootstrap.roster import Roster, RosterView, known_members, remember_members
 from mount.daemon.bootstrap.server import certify_host
@@ -35,7 +36,11 @@ MAX_SILENT_ROUNDS = 30  # of about 2 s each
 DIFFERENT_S = 60.0  # pause before a node whose copy differed copies the database again
 
 
-class DatabasesDiffer(CkptfsError):
+class CannotBeMember(CkptfsError):
+    """This node cannot become a member of etcd until a person acts. Its mount works nevertheless."""
+
+
+class DatabasesDiffer(CannotBeMember):
     """A new member has got other data from the log than a voter has in its database."""
 
     def __init__(self, voter: EtcdMember) -> None:
@@ -160,6 +165,7 @@ class OwnMembership:
             return False
         kept = [member for member in members if member not in change.remove]
         kept.sort(key=lambda member: member.id not in answering)
+        await self._require_version([member for member in kept if member.id in answering])
         await fetch_authority_key(self._state, [member.address for member in kept])
         certify_host(self._state, self._address.host)
         quota_bytes = await self._roster.etcd.quota_bytes() or 0
@@ -184,6 +190,21 @@ class OwnMembership:
         await self._roster.announce(member_id, self._lease, self._state.node_id())
         log.info("this node is now a member of etcd")
         return True
+
+    async def _require_version(self, members: list[EtcdMember]) -> None:
+        """Raises CannotBeMember if this node's etcd is too old for a cluster of *members*.
+
+        A cluster takes the lowest minor version of its members, and admits no lower one (isCompatibleWithCluster).
+        """
+        program = find_etcd()
+        texts = [(await self._roster.status(member.address))["version"] for member in members]
+        versions = (tuple(map(int, re.findall(r"\d+", text)[:2])) for text in texts)
+        if program.version < (oldest := min(versions, default=())):
+            own, needed = (".".join(map(str, version)) for version in (program.version, oldest))
+            raise CannotBeMember(
+                f"this node cannot become a member of etcd: {program.path} has version {own}, and the cluster runs "
+                f"{needed}; install etcd {needed} or later on this node"
+            )
 
     async def _await_first_answer(self) -> None:
         """Restarts a new member that has got a snapshot and does not answer.
