@@ -143,8 +143,8 @@ class StoreTrial:
             lambda: store.copy(key, key + "-copy", {}, None),
             f"large {_UPLOADED_AGAIN}",
         )
-        if not store.checks_conditions(key):
-            advice = "start one mount at a time, and let no other program write below the prefix"
+        if not store.checks_conditions():
+            advice = "start one mount at a time, without --cluster auto; let no other program write below the prefix"
             self.findings.append(
                 warn(NAME, f"{store.describe()} has no conditional writes", advice)
             )

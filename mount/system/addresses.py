@@ -1,12 +1,15 @@
 """Chooses the address at which other nodes reach this machine. Sends no packets, except to resolve names.
 
-Invariant: the address is on loopback only if other machines cannot reach etcd either.
+Invariants:
+- The address is on loopback only if other machines cannot reach etcd either.
+- It is link-local, or on a bridge for this machine's containers, only if there is no other, and a peer is behind it.
 """
 
 import array
 import contextlib
 import fcntl
 import os
+import re
 import socket
 import struct
 from collections.abc import Iterator, Sequence
@@ -20,26 +23,32 @@ _IFREQ = struct.Struct("16s4x4s16x")  # a name and an IPv4 address
 _MAX_ADDRESSES, _MAX_LISTED = 1 << 16, 12
 _IFF_LOOPBACK, _IFF_RUNNING = 0x8, 0x40
 _TCP_LISTEN, _GLOBAL_SCOPE = "0A", "00"
+_IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC = 72, 2
+_SYSFS = Path("/sys/class/net")
+_GUEST_NETWORK = re.compile(
+    r"docker|br-[0-9a-f]{12}|podman|cni|(vir|lxc|lxd|incus)br|flannel|cilium|kube-|tunl|vboxnet|vmnet"
+)
 
 
 def own_address(endpoints: Sequence[tuple[str, int]], *, one_machine: bool = False) -> str:
-    """Returns the local address of connections to etcd; beside etcd, that of a network interface.
+    """Returns the local address of connections to *endpoints*; beside etcd, that of a network interface.
 
     *one_machine*: all nodes are on this machine.
     """
-    loopback = None
+    local = None
     for source in _source_addresses(endpoints):
-        if one_machine or not ip_address(source).is_loopback:
+        name = next((name for name, address in _addresses() if address == source), "")
+        if one_machine or not _is_local(name, source):
             return source
-        loopback = loopback or source
-    if loopback is not None:
+        local = local or source
+    if local is not None and ip_address(local).is_loopback:
         listeners = list(_listeners({port for _, port in endpoints}))
         public = [address for address in listeners if not address.is_loopback]
         if listeners and not public:
-            return loopback
+            return local
         if public and not public[0].is_unspecified:
             return str(public[0])
-    return next(_interface_addresses(), loopback or os.uname().nodename)
+    return next(_interface_addresses(), local or os.uname().nodename)
 
 
 def advertised_address(listening: socket.socket, endpoints: Sequence[tuple[str, int]]) -> str:
@@ -73,6 +82,10 @@ def _source_addresses(endpoints: Sequence[tuple[str, int]]) -> Iterator[str]:
         with contextlib.suppress(OSError):
             family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
+                if family == socket.AF_INET6:  # a temporary address would expire within days
+                    probe.setsockopt(
+                        socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC
+                    )
                 probe.connect(address)
                 yield probe.getsockname()[0]
 
@@ -87,12 +100,30 @@ def _listeners(ports: set[int]) -> Iterator[IPv4Address | IPv6Address]:
 
 
 def _interface_addresses() -> Iterator[str]:
-    """Yields the addresses of connected interfaces: that of the default route first, IPv6 last."""
-    metrics = {row[0]: int(row[6]) for row in _table("route") if row[7] == "00000000"}
-    ranked = sorted(_addresses(), key=lambda each: (":" in each[1], metrics.get(each[0], 1 << 32)))
-    for name, address in ranked:
-        if ":" in address or _flags(name) & (_IFF_RUNNING | _IFF_LOOPBACK) == _IFF_RUNNING:
+    """Yields the addresses of connected interfaces: those of a default route first, and IPv4 before IPv6."""
+    metrics = _default_routes()
+    for name, address in sorted(_addresses(), key=lambda each: metrics.get(each[0], 1 << 33)):
+        is_connected = _flags(name) & (_IFF_RUNNING | _IFF_LOOPBACK) == _IFF_RUNNING
+        if (":" in address or is_connected) and not _is_local(name, address):
             yield address
+
+
+def _default_routes() -> dict[str, int]:
+    """Returns the metric of each interface with a default route. Those for IPv6 are above all for IPv4."""
+    ipv6 = (row for row in _table("ipv6_route") if row[1] == "00" and row[9] != "lo")
+    metrics = {row[9]: (1 << 32) + int(row[5], 16) for row in ipv6}
+    return metrics | {row[0]: int(row[6]) for row in _table("route") if row[7] == "00000000"}
+
+
+def _is_local(interface: str, address: str) -> bool:
+    """Returns whether only this machine, its containers and its virtual machines reach an address."""
+    if ip_address(address).is_loopback or ip_address(address).is_link_local:
+        return True
+    # The uplink of a bridge is a port with a device, or one on top of other interfaces, such as a bond or a VLAN.
+    ports = [_SYSFS / port.name for port in (_SYSFS / interface).glob("brif/*")]
+    has_uplink = any(any(port.glob(link)) for port in ports for link in ("device", "lower_*"))
+    is_virtual = _GUEST_NETWORK.match(interface) or os.path.isdir(_SYSFS / interface / "bridge")
+    return bool(is_virtual) and not has_uplink and interface not in _default_routes()
 
 
 def _addresses() -> Iterator[tuple[str, str]]:

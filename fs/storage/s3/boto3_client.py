@@ -19,6 +19,7 @@ import functools
 import logging
 import os
 import re
+import socket
 import time
 from datetime import datetime
 from email.utils import parsedate_to_datetime
@@ -34,8 +35,9 @@ import botocore.session
 from botocore.config import Config
 from botocore.httpsession import get_cert_path
 from botocore.parsers import ResponseParserError
-from botocore.utils import parse_timestamp
+from botocore.utils import get_environ_proxies, parse_timestamp
 from urllib3.exceptions import HTTPError
+from urllib3.util import parse_url
 
 from fs.storage.base import (
     BodyReader,
@@ -189,6 +191,7 @@ class S3Client:
         self._skew_s = 0.0
         self._sends_md5 = False
         self._may_be_minio = True
+        self._last_url = ""
         self._checks: dict[str, BodyCheck] = {}  # by operation, if it is not the first form
         chain = CredentialChain(functools.partial(_session, options))
         self._credentials = Credentials(chain.load)
@@ -199,6 +202,18 @@ class S3Client:
         other = copy.copy(self)
         other.prefix, other.url = prefix, f"s3://{self.bucket}/{prefix}"
         return other
+
+    def next_hop(self) -> tuple[str, int] | None:
+        """Connects to the service of the last request, or to its proxy. Returns the address that answers, if any."""
+        with contextlib.suppress(OSError, ValueError):
+            url = parse_url(self._last_url)
+            if proxy := get_environ_proxies(self._client.meta.endpoint_url).get(url.scheme):
+                url = parse_url(proxy)
+            if url.host:
+                target = url.host.strip("[]"), url.port or (443 if url.scheme == "https" else 80)
+                with socket.create_connection(target, self._options.connect_timeout_s) as link:
+                    return cast(tuple[str, int], link.getpeername()[:2])
+        return None
 
     def call(
         self,
@@ -378,7 +393,7 @@ class S3Client:
             request_checksum_calculation=options.request_checksum_calculation,
             response_checksum_validation=options.response_checksum_validation,
             tcp_keepalive=True,
-            s3={"addressing_style": options.addressing_style},
+            s3=options.boto3_addressing(),
         )
         try:
             session = _session(options)
@@ -397,10 +412,14 @@ class S3Client:
         client.meta.events.register_first("provide-client-params.s3", _take_own_parameters)
         client.meta.events.register_first("before-call.s3.CompleteMultipartUpload", _use_xml)
         client.meta.events.register_last("before-call.s3", self._send_at_once)
+        client.meta.events.register("before-send.s3", self._note_url)
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
         # botocore calls handlers with a "*" first, so this runs before its own handler "before-parse.s3.*"
         client.meta.events.register("before-parse.*.*", _clean_answer)
         return client
+
+    def _note_url(self, request: Any, **_: Any) -> None:
+        self._last_url = request.url
 
     def _send_at_once(self, params: dict[str, Any], **_: Any) -> None:
         """Saves a round trip: botocore asks for "100 Continue" before a body of any size."""

@@ -3,30 +3,39 @@
 Invariants:
 - Services differ: they check a condition, ignore it, refuse it, or want the ETag without quotes (Ceph). So a HEAD
   request compares the ETag first. The condition closes the gap between the two requests where the service checks it.
-- The HEAD request is left out only for new objects, after the service has shown that it checks If-None-Match
-  for that operation. Ceph 16 checks it for a PUT, but not when it completes a multipart upload.
+- The HEAD request is left out only after the service has shown that it checks that condition for that operation.
+  Ceph 16 checks If-None-Match for a PUT, but not when it completes a multipart upload.
 - A weaker form of a condition is remembered only after a request has succeeded with it.
 - A completion that fails although its condition holds is void (fs.storage.base), and is not repeated without the
   condition. Only a service that does this to `MAX_VOID` uploads in a row is taken to check conditions wrongly.
 """
 
 import contextlib
+import secrets
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from functools import partial
 from typing import Any
 
 from fs.storage.base import (
     ABSENT,
+    PROBES,
     ObjectChanged,
     ObjectMissing,
     RequestUnsupported,
     StoreError,
     StoreRefused,
     UploadMissing,
+    is_silence,
     require_etag,
 )
 from fs.storage.s3.boto3_client import S3Client, etag_text
 
 COMPLETE = "complete_multipart_upload"
 MAX_VOID = 3
+PROBE_S, RETRY_S = 10.0, 0.2
 
 
 class ConditionalRequests:
@@ -38,6 +47,7 @@ class ConditionalRequests:
         self._void_in_a_row = 0
         self.checks_absence: bool | None = None  # None: not tried yet
         self.checks_completions = False
+        self._checks_puts: bool | None = None  # for both conditions; None: not tried yet
 
     def require(self, key: str, expect: str | None) -> None:
         """Raises KeyTaken unless the key has the expected ETag."""
@@ -57,7 +67,8 @@ class ConditionalRequests:
         kind = operation, expect == ABSENT
         first = self._forms.get(kind, 0)
         checks = {"put_object": self.checks_absence, COMPLETE: self.checks_completions}
-        if expect != ABSENT or first or not checks.get(operation):
+        is_proven = operation == "put_object" and self._checks_puts
+        if not is_proven and (expect != ABSENT or first or not checks.get(operation)):
             self.require(key, expect)
         forms: list[dict[str, Any]] = [{"IfMatch": f'"{expect}"'}, {"IfMatch": expect}, {}]
         if expect == ABSENT:
@@ -95,9 +106,70 @@ class ConditionalRequests:
                 return answer
         return None
 
+    def probe_puts(self, *, awaits_cleanup: bool, **parameters: Any) -> bool:
+        """Returns whether the service checks both If-None-Match and If-Match in a PUT. Raises StoreError.
+
+        Each trial has an object of its own, so trials run in parallel, also beside those of other nodes.
+        *awaits_cleanup*: otherwise a positive result returns while these objects are still being deleted.
+        """
+        if self._checks_puts is not None:
+            return self._checks_puts
+        keys: list[str] = []
+
+        def overwrite(key: str, header: str, value: str) -> str:
+            put: Any = partial(self._client.call, "put_object", key, Body=b"", **parameters)
+            etag = etag_text(put().get("ETag", ""))
+            try:
+                put(**{header: value.format(etag=etag)})
+            except (ObjectChanged, StoreRefused) as error:
+                return "failed" if isinstance(error, ObjectChanged) else "unsupported"
+            return "written"
+
+        def start_trial(header: str, value: str) -> Future[str]:
+            keys.append(key := PROBES + secrets.token_hex(8))
+            return _start(partial(overwrite, key, header, value))
+
+        taken = start_trial("IfNoneMatch", "*")
+        for quote in '"', "":  # the first two forms of `send`
+            current = start_trial("IfMatch", f"{quote}{{etag}}{quote}")
+            outdated = start_trial("IfMatch", f"{quote}{'0' * 32}{quote}")
+            wait([taken, current, outdated])
+            if current.exception() or current.result() == "written":
+                break
+        # The credentials may not allow deletions, which changes no result.
+        deletions = [_start(partial(self._client.call, "delete_object", key)) for key in keys]
+        try:
+            results = taken.result(), current.result(), outdated.result()
+            self._checks_puts = results == ("failed", "written", "failed")
+        finally:
+            if awaits_cleanup or not self._checks_puts:
+                wait(deletions)
+        if self._checks_puts:
+            self.checks_absence, self._forms["put_object", False] = True, 0 if quote else 1
+        return self._checks_puts
+
     def probe_completion(self, key: str, **parameters: Any) -> None:
         """Completes an upload over an existing object, to see whether the service refuses that. Raises StoreError."""
         try:
             self._client.call(COMPLETE, key, IfNoneMatch="*", **parameters)
         except ObjectChanged:
             self.checks_completions = True
+
+
+def _start[T](request: Callable[[], T]) -> Future[T]:
+    """Sends a request in a thread, and repeats it for PROBE_S while the service is busy or silent."""
+    future, deadline_s = Future[T](), time.monotonic() + PROBE_S
+
+    def repeat() -> None:
+        while not future.done():
+            try:
+                future.set_result(request())
+            except Exception as error:
+                is_passing = isinstance(error, StoreError) and is_silence(error)
+                if not is_passing or time.monotonic() > deadline_s:
+                    future.set_exception(error)
+                time.sleep(RETRY_S)
+
+    # the threads of an executor would delay the exit after a signal until the service answers
+    threading.Thread(target=repeat, daemon=True).start()
+    return future

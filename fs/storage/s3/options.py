@@ -59,7 +59,8 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         str, _doc("file with the CA certificates that sign the certificate of the service")
     ] = ""
     addressing_style: Annotated[
-        str, _doc("position of the bucket name in URLs: `auto`, `path` or `virtual`")
+        str,
+        _doc("position of the bucket name in URLs: `path`, `virtual`, or `auto` for the profile's"),
     ] = "auto"
     sse: Annotated[
         str,
@@ -97,6 +98,11 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         int,
         _doc("copy larger objects in parallel parts; 5 MiB to 5 GiB"),
     ] = COPY_PART_BYTES
+
+    def boto3_addressing(self) -> dict[str, str]:
+        """Returns the parameter `s3` of botocore's Config. Any style in it overrides the profile, also "auto"."""
+        style = self.addressing_style
+        return {} if style == "auto" else {"addressing_style": style}
 
     def __post_init__(self) -> None:
         if "@" in self.endpoint_url:

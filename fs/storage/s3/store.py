@@ -154,10 +154,13 @@ class S3Store(S3Listing):
     def delete_version(self, key: str, version_id: str) -> None:
         self._client.call("delete_object", key, VersionId=version_id)
 
-    def checks_conditions(self, key: str) -> bool:
-        """Returns whether the service has conditional writes. If not, the existing object *key* becomes empty."""
-        self._conditions.probe(key, Body=b"", **self._headers(key))
-        return bool(self._conditions.checks_absence)
+    def checks_conditions(self, *, awaits_cleanup: bool = True) -> bool:
+        """Returns whether the service has conditional writes. See `ConditionalRequests.probe_puts`."""
+        headers = self._headers(OWNER_KEY)
+        return self._conditions.probe_puts(awaits_cleanup=awaits_cleanup, **headers)
+
+    def next_hop(self) -> tuple[str, int] | None:
+        return self._client.next_hop()
 
     def head(self, key: str) -> ObjectInfo:
         return self._info(key, self._client.call("head_object", key))

@@ -36,7 +36,7 @@ class PlainBoto3:
             max_pool_connections=max(10, transfers),
             request_checksum_calculation=options.request_checksum_calculation,
             response_checksum_validation=options.response_checksum_validation,
-            s3={"addressing_style": options.addressing_style},
+            s3=options.boto3_addressing(),
         )
         try:
             session = boto3.Session(

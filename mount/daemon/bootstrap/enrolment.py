@@ -6,9 +6,11 @@ Invariants:
   mounts the node again, without a token.
 - The file of the token changes only when the mount has succeeded.
 - Local settings override those from the cluster.
+- A bucket decides who founds or heals a cluster only if it has shown that it honours conditional writes.
 """
 
 import contextlib
+import logging
 import math
 import random
 import socket
@@ -23,7 +25,8 @@ from msgspec.structs import replace
 
 from fs import presence
 from fs.errors import STORE_OWNED, CkptfsError, CodedError
-from fs.storage.base import ObjectStore
+from fs.storage.aliases import AliasedStore
+from fs.storage.base import ObjectStore, StoreRefused
 from fs.storage.owner import ClusterAddress
 from fs.threads import run_in_thread
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
@@ -51,11 +54,18 @@ from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S, NEW_TOKEN, JoinToken
 from mount.system.run_dir import RunDir
 from replicator.cluster.transport.tls import CA, CERTIFICATE, KEY, TlsContexts
 
+log = logging.getLogger("ckptfs.bootstrap")
+
 AUTHORITY_DAYS = 36500
 RENEW_BEFORE_S = NODE_DAYS * 86400 / 2
 JOIN_S, RETRY_S = 30.0, 0.3
 SHARED = ("durable", "replicas", "lease_s")  # and the table [s3]; the rules are in etcd
 _OWN_KEYS, _AUTO_FLAG = ("cluster", "tls", "node", "listen"), "--cluster auto"
+_NO_HEALING = "without conditional writes, a lost quorum needs `ckptfs recover-quorum`"
+
+
+class NoConditionalWrites(CkptfsError):
+    """The store cannot choose one of several nodes that found or heal a cluster at the same time."""
 
 
 class Enrolment(NamedTuple):
@@ -149,21 +159,26 @@ class Enrolment(NamedTuple):
         before = state.node_id() if state.is_enrolled() else ""
         if (store := self._store(loaded)) is not None:
             ways = Ways(
-                partial(self._found, loaded) if not self.given.join else None,
+                partial(self._found_on, loaded, store) if not self.given.join else None,
                 partial(self._join_cluster_of, loaded, store),
                 self._is_auto,
                 self._has_token_of,
                 self.takes_over,
             )
-            trio.run(NodeArrival(store, state, ways, self.on_waiting).run)
+            try:
+                trio.run(NodeArrival(store, state, ways, self.on_waiting).run)
+            except NoConditionalWrites:
+                if self._is_auto:  # with --new-cluster, a person has chosen the founder
+                    raise
+                log.warning("%s: %s", store.describe(), _NO_HEALING)
         if state.is_enrolled():
             if state.node_id() == before:
-                self._resume(loaded)
+                self._resume(loaded, store)
         elif (target := self._target()) is None:
-            self._found(loaded)
+            self._found(loaded, store)
         else:
             patience = patience_of(loaded.settings, loaded.origins, is_job=self._is_job)
-            node, address = self._new_identity(loaded, [target])
+            node, address = self._new_identity(loaded, [target], store)
             grant = trio.run(self._admission, target, node, address, math.isinf(patience.give_up_s))
             self._save(node, address, grant)
         state.update(is_auto=self._is_auto)
@@ -248,19 +263,36 @@ class Enrolment(NamedTuple):
         given = [GivenValue(key, value, self._flag) for key, value in own.items()]
         return load_with_overrides(loaded.path, [*shared, *loaded.given, *given])
 
-    def _new_identity(self, loaded: LoadedSettings, contacts: list[Address]) -> tuple[str, Address]:
+    def _new_identity(
+        self, loaded: LoadedSettings, contacts: list[Address], store: ObjectStore | None
+    ) -> tuple[str, Address]:
         """Returns the name and the address of a new node, and gives it a key."""
         host = own_address.chosen_host(self.given)
         write_private(self.state.tls / KEY, certificates.new_key())
-        return _node_name(loaded.settings), own_address.choose(host, self.given.port, contacts)
+        node = _node_name(loaded.settings)
+        return node, own_address.choose(host, self.given.port, contacts, store)
 
     def _save(self, node: str, address: Address, grant: Grant) -> None:
         config = NodeConfig(node, address, grant.shared, contact=self._target())
         self.state.save(replace(config, cluster_id=grant.cluster_id, generation=grant.generation))
 
-    def _found(self, loaded: LoadedSettings) -> None:
+    def _found_on(self, loaded: LoadedSettings, store: ObjectStore) -> None:
+        """Implements arrival.Ways.found."""
+        if _lacks_conditions(store):
+            raise NoConditionalWrites(
+                f"{store.describe()}: the service does not honour conditional writes (If-None-Match and If-Match), "
+                "so --cluster auto could form two clusters: mount one node with --new-cluster and the others with "
+                "--join, or choose another service"
+            )
+        self._found(loaded, store)
+
+    def _found(self, loaded: LoadedSettings, store: ObjectStore | None) -> None:
+        # Without conditional writes, two survivors could both begin the next generation.
+        shared = _shared(loaded.settings) | {"heals": False}
+        with contextlib.suppress(StoreRefused):  # the worker reports it
+            shared["heals"] = not _lacks_conditions(store)
         state, authority = self.state, Authority.create(AUTHORITY_DAYS)
-        node, address = self._new_identity(loaded, [])
+        node, address = self._new_identity(loaded, [], store)
         key = (state.tls / KEY).read_text()
         request = certificates.signing_request(key)
         certificate = authority.issue(request, [node, address.host], NODE_DAYS)
@@ -275,7 +307,7 @@ class Enrolment(NamedTuple):
         remember_members(state.tls, [address])
         ttl_s = self.given.token_ttl_s
         record = token.record(DEFAULT_TTL_S if ttl_s is None else ttl_s)
-        state.save(NodeConfig(node, address, _shared(loaded.settings), first_token=record))
+        state.save(NodeConfig(node, address, shared, first_token=record))
 
     async def _join_cluster_of(
         self, loaded: LoadedSettings, store: ObjectStore, cluster: ClusterAddress
@@ -283,7 +315,7 @@ class Enrolment(NamedTuple):
         """Implements arrival.Ways.join."""
         targets = [address_of(node) for node in cluster.nodes]
         random.shuffle(targets)
-        node, address = self._new_identity(loaded, targets)
+        node, address = self._new_identity(loaded, targets, store)
         board = admission_board(store) if self._is_auto else None
         applicant = Applicant(self.state, node, address)
         attempts: list[Callable[[], Awaitable[Grant]]] = []
@@ -320,7 +352,7 @@ class Enrolment(NamedTuple):
             with trio.move_on_after(REMOVAL_S):
                 await run_in_thread(board.clear, abandon_on_cancel=True)
 
-    def _resume(self, loaded: LoadedSettings) -> None:
+    def _resume(self, loaded: LoadedSettings, store: ObjectStore | None) -> None:
         state, config, settings = self.state, self.state.config(), loaded.settings
         remedy = f"choose another --state-dir, or remove {state.path}"
         if (settings.node or config.node, settings.port or config.address.port) != (
@@ -335,7 +367,7 @@ class Enrolment(NamedTuple):
             state.update(shared=config.shared | _shared(settings, only=loaded.origins))
         elif self._has_other_authority():
             raise ConfigError(f"{state.path}: belongs to another cluster than the token: {remedy}")
-        own_address.keep_or_move(state, own_address.chosen_host(settings), target)
+        own_address.keep_or_move(state, own_address.chosen_host(settings), target, store)
         trio.run(self._refresh, target, state.config())
 
     def _has_other_authority(self) -> bool:
@@ -402,6 +434,11 @@ async def renew_certificate(state: StateDir, members: list[Address]) -> None:
     if certificates.expiry_s(certificate) - time.time() < RENEW_BEFORE_S:
         raise CkptfsError("the new one would expire too soon; check the clocks of the nodes")
     write_private(state.tls / CERTIFICATE, certificate)
+
+
+def _lacks_conditions(store: ObjectStore | None) -> bool:
+    """Returns whether a store is a bucket without conditional writes. Only the first call sends requests."""
+    return isinstance(store, AliasedStore) and not store.checks_conditions(awaits_cleanup=False)
 
 
 def _has_expired(state: StateDir) -> bool:

@@ -14,6 +14,8 @@ import socket
 import trio
 
 from fs.errors import CkptfsError
+from fs.storage.aliases import AliasedStore
+from fs.storage.base import ObjectStore
 from mount.config.settings import ConfigError, Settings, parse_listen
 from mount.daemon.bootstrap.roster import Roster, known_members, remember_members
 from mount.daemon.bootstrap.server import certify_host
@@ -25,12 +27,18 @@ from replicator.cluster.etcd import EtcdError
 FREE_PORTS = range(25000, 29000, PORT_COUNT)
 
 
-def choose(host: str, port: int | None, contacts: list[Address]) -> Address:
+def choose(
+    host: str, port: int | None, contacts: list[Address], store: ObjectStore | None = None
+) -> Address:
     """Returns an address whose ports are free. Raises CkptfsError.
 
-    *host*: "" for the one from which this machine reaches *contacts*. *port*: None for the default, 0 for any.
+    *host*: "" for the one from which this machine reaches *contacts*, or else *store*.
+    *port*: None for the default, 0 for any.
     """
-    host = host or _resolve(own_address(contacts))
+    hop = store.next_hop() if not host and isinstance(store, AliasedStore) else None
+    # A store or a proxy on loopback says nothing about the other nodes: each may have its own tunnel.
+    hops = [hop] if hop and not ipaddress.ip_address(hop[0]).is_loopback else []
+    host = host or _resolve(own_address([*contacts, *hops]))
     ports = random.sample(FREE_PORTS, 50) if port == 0 else [port or DEFAULT_PORT]
     take = _reserve_ports if port == 0 else _check_ports
     *attempts, last = (Address(host, each) for each in ports)
@@ -47,7 +55,9 @@ def has_moved(old: Address, host: str) -> bool:
     return host != old.host and bool(host or _has_lost(old))
 
 
-def keep_or_move(state: StateDir, host: str, contact: Address | None = None) -> None:
+def keep_or_move(
+    state: StateDir, host: str, contact: Address | None = None, store: ObjectStore | None = None
+) -> None:
     """Checks the ports of an enrolled node, and records a new address. *host*: "" for any. Raises CkptfsError.
 
     The agent then tells the other members (OwnMembership.reconcile).
@@ -56,7 +66,8 @@ def keep_or_move(state: StateDir, host: str, contact: Address | None = None) -> 
     if not has_moved(old, host):
         _check_ports(old)
         return
-    new = choose(host, old.port, [each for each in (contact, *members) if each and each != old])
+    contacts = [each for each in (contact, *members) if each and each != old]
+    new = choose(host, old.port, contacts, store)
     if not host and ipaddress.ip_address(new.host).is_loopback:
         raise CkptfsError(
             f"this machine has lost its address {old.host}, and has no other: start its network, or pass --listen"
