@@ -5,10 +5,10 @@ limit may shrink. tests/fs/test_safety_times.py checks that, and the relations t
 """
 
 # What is assumed of the site
-CLOCK_SKEW_S = 30.0  # the clocks of two machines differ by less
+CLOCK_SKEW_S = 30.0  # the clocks of two machines usually differ by less; no takeover relies on it
 NFS_DELAY_S = 60.0  # NFS can show a new name this late
 
-# A node's lease in etcd. The user can change it with `lease_s`; the times below keep their values then.
+# A node's lease in etcd. The user can change it with `lease_s`; of the times below, only `term_of` follows.
 LEASE_S = 10.0
 RENEWALS_PER_LEASE = 4
 VALID_SHARE = 1 - 1 / RENEWALS_PER_LEASE  # a node stops relying on it one renewal before its end
@@ -35,10 +35,16 @@ WATCH_S = JOB_RENEW_S + LOOK_S  # and a job's renewal in this one, whatever the 
 # When a silence is too long (fs.storage.liveness). If its elected node dies, a cluster renews one lease later.
 OVERDUE_S = 2 * JOB_RENEW_S + LEASE_S  # a job has missed two renewals
 SILENT_S = RENEW_S + LEASE_S  # any owner has missed one
-EXPIRED_S = VALID_S + CLOCK_SKEW_S  # any owner has stopped writing, by its own clock
-HEAL_S = 2 * RENEW_S  # a cluster without a quorum waits at least this long for silent members
+EXPIRED_S = VALID_S + CLOCK_SKEW_S  # any owner has stopped writing, if its clock is right
+TERM_S = VALID_S + WATCH_S  # the same without a clock, for a node that has watched for so long
 CLAIM_S = EXPIRED_S + 5 * LOOK_S  # a start waits for the expiry, and then gives up
 HEALING_S = CLAIM_S + 2 * LEASE_S  # a cluster that can heal has done so by then
 ELASTIC_VANISHED_S = 3 * ROLL_CALL_S  # a node's notes stay out; torchrun itself gives it up sooner
 VANISHED_S = ELASTIC_VANISHED_S + NFS_DELAY_S  # the same in other jobs, which can wait for NFS
 RETURN_S = 86_400.0  # a silent job may be suspended overnight, so its unfinished files stay
+
+
+def term_of(lease_s: float) -> float:
+    """Returns TERM_S for a cluster with this lease."""
+    # A dead node is noticed when its lease ends, which an election in etcd can double. A renewal follows.
+    return max(TERM_S, 2 * lease_s + 2 * LOOK_S + RENEW_S + WATCH_S)

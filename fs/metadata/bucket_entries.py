@@ -22,6 +22,7 @@ from fs.storage.base import ListedObject, ObjectInfo, ObjectStore, Page, as_dire
 from fs.storage.local_ids import local_gid, local_uid
 from fs.storage.object_metadata import (
     FILE,
+    MAX_VERSION,
     SYMLINK,
     is_usable_part,
     key_part,
@@ -33,7 +34,6 @@ from fs.types import PROVISIONAL, SYMLINK_MAX_BYTES, Attr
 FILE_MODE, DIRECTORY_MODE = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 SYMLINK_MODE = stat.S_IFLNK | 0o777
 MAX_ID = (1 << 32) - 2  # the next number means "do not change" in chown(2)
-MAX_VERSION = 1 << 48  # no file reaches this version, and it leaves room for increments
 NO_ETAG = ""  # the ETag of a directory without an object of its own
 
 Entry = tuple[bytes, ListedObject]  # a name, and its object; the key of a directory ends in "/"

@@ -2,8 +2,8 @@
 
 Invariants:
 - Only proof gives ENDED. A SILENT owner may return, so its successor must allow for that (fs.storage.ownership).
-- An age compares two clocks, and also grows during an outage of the store. So before a claim has expired, a caller
-  that acts on a silence must have watched it.
+- An age compares two clocks, and also grows during an outage of the store. So a caller that takes a claim must have
+  watched its silence (fs.storage.owner.Owner.expiry).
 """
 
 import enum
@@ -32,7 +32,7 @@ class SilenceLimit(NamedTuple):
     watched_s: float
 
 
-EXPIRY = SilenceLimit(EXPIRED_S, 0)  # of any claim
+EXPIRY = SilenceLimit(EXPIRED_S, 0)  # of a claim that the caller leaves alone, or shares
 NEXT_JOB = SilenceLimit(OVERDUE_S, WATCH_S)  # a job follows another job
 LOGIN_JOB = SilenceLimit(SILENT_S, SILENT_S)  # the login node waits for a job that reports,
 LOGIN_MOUNT = SilenceLimit(EXPIRED_S, SILENT_S)  # for any other owner,
@@ -89,6 +89,11 @@ class Silence:
         self._sign = object()
         self._looked_s = self.broken_s = -math.inf
         self.watched_s = 0.0
+
+    @property
+    def was_broken(self) -> bool:
+        """Whether the sign has changed between two looks."""
+        return self.broken_s > -math.inf
 
     def look(self, sign: object, now_s: float) -> float:
         """Returns `watched_s`."""

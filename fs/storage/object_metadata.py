@@ -22,6 +22,7 @@ from fs.storage.checksums import DIGEST_BYTES, Digests
 from fs.types import Attr
 
 PREFIX = "ckptfs-"
+MAX_VERSION = 1 << 48  # only the versions that a cluster saves are larger
 _PRIVATE = 0xF700
 TARGET_IN_META_BYTES = 512  # longer symlink targets are only in the body
 ALL_READERS = stat.S_IRGRP | stat.S_IROTH

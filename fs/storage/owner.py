@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from fs.errors import CodedError
-from fs.safety_times import EXPIRED_S
+from fs.safety_times import TERM_S
 from fs.storage.base import (
     ABSENT,
     OWNER_BYTES,
@@ -18,7 +18,7 @@ from fs.storage.base import (
     ObjectStore,
     TransferDamaged,
 )
-from fs.storage.liveness import LifeEvidence, judge_life
+from fs.storage.liveness import LifeEvidence, SilenceLimit, judge_life
 from fs.storage.process import Process
 
 STORE_FORMAT = 1  # of object metadata and of the hidden objects
@@ -32,9 +32,8 @@ class Owned(CodedError):
     """Another mount owns the store."""
 
 
-def _booted_ns() -> int:
-    """Returns when this machine was started, in ns since the epoch."""
-    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+class OwnerUnknown(Owned):
+    """The store may have a live owner. Watching its record will tell."""
 
 
 class Generation(msgspec.Struct, frozen=True):
@@ -61,19 +60,21 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     """How to find a cluster that runs its own etcd (mount.daemon.bootstrap.decision). It holds no secret.
 
     *authority*: the SHA-256 of its CA certificate. *led_ns*: the last renewal by a node with a quorum, or by the node
-    that prepares the generation.
+    that prepares the generation. *has_mark*: the cluster keeps a mark (fs.storage.use_mark), as 0.9.0 does not.
     """
 
     authority: str
     generation: Generation
     nodes: tuple[ListedNode, ...] = ()
     led_ns: int = 0
+    has_mark: bool = False
 
 
 class Owner(msgspec.Struct, frozen=True):
     """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster.
 
     *sharers*: the IDs of the jobs that may write without the claim, the oldest first, and since when (ns).
+    *term_s*: for how long another must watch this record stay the same, before it takes the store.
     """
 
     id: str
@@ -84,6 +85,12 @@ class Owner(msgspec.Struct, frozen=True):
     format: int = STORE_FORMAT
     sharers: dict[str, int] = {}
     cluster: ClusterAddress | None = None
+    term_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = TERM_S
+
+    @property
+    def expiry(self) -> SilenceLimit:
+        """The record's age counts only for a job, whose term is shorter: it gets its claim back if it lives."""
+        return SilenceLimit(max(TERM_S, self.term_s), self.term_s)
 
     @classmethod
     def of_mount(cls, arena_id: str, run_dir: str, supervisor_pid: int) -> Owner:
@@ -92,7 +99,7 @@ class Owner(msgspec.Struct, frozen=True):
         return cls(arena_id, name, Process.of(supervisor_pid))
 
     def may_be_replaced_by(self, other: Owner) -> bool:
-        """Returns whether *other* may take the store."""
+        """Returns whether this owner seems to be gone, at a glance of *other*."""
         return self.id == other.id or judge_life(self.evidence_for(other)).is_over
 
     def evidence_for(self, other: Owner) -> LifeEvidence:
@@ -102,9 +109,8 @@ class Owner(msgspec.Struct, frozen=True):
         if self.process.is_visible_from(other.process):
             is_running = self.process.is_running()
             return LifeEvidence(self.age_s(), has_left=not is_running, exists=is_running)
-        # The container or the machine was restarted, unless two machines have the same host name.
-        is_same_boot = self.process.boot_id == other.process.boot_id
-        has_left = self.name == other.name and (is_same_boot or self.renewed_ns < _booted_ns())
+        # Its container was restarted. A reboot is no proof, because two machines can have one host name.
+        has_left = self.name == other.name and self.process.boot_id == other.process.boot_id
         return LifeEvidence(self.age_s(), has_left=has_left)
 
     def with_sharer(self, owner_id: str) -> Owner:
@@ -123,9 +129,19 @@ class Owner(msgspec.Struct, frozen=True):
         joining = "" if self.cluster is None else "join it with --cluster auto or its token, "
         return (
             f"{store.describe()} belongs to {self.name}, which renewed its ownership lease {self.age_s():.0f} s ago: "
-            f"{joining}unmount that one or choose another prefix; if it is dead, wait {EXPIRED_S:.0f} s or mount with "
-            f"--take-over; {HOW_TO_READ}"
+            f"{joining}unmount that one or choose another prefix; if it is dead, wait "
+            f"{self.expiry.total_s:.0f} s or mount with --take-over; {HOW_TO_READ}"
         )
+
+
+def waiting_for(store: ObjectStore, owner: Owner | None, term_s: float) -> str:
+    """Returns the message of a mount that watches the record of an *owner*; None: a missing one."""
+    if owner is not None:
+        return f"waiting up to {term_s:.0f} s for {owner.name}, which owns {store.describe()}, to answer or to expire"
+    return (
+        f"waiting up to {term_s:.0f} s for the owner of {store.describe()} to answer or to expire: the store has "
+        f"been used, but {OWNER_KEY} is missing or damaged"
+    )
 
 
 class _StoreFormat(msgspec.Struct):

@@ -4,14 +4,15 @@ Invariants:
 - One small object, `OWNER_KEY`, names the owner. Listings hide it.
 - Only the owner changes objects. It reads the record every `RENEW_S` and stops writing when the record names another.
   A job can lose the store at any time, to its next start. So it changes nothing `FENCE_S` after its last read.
-- A new mount may take the store if its owner has unmounted, has ended, or has not renewed the record for `EXPIRED_S`.
+- A new mount may take the store if its owner has unmounted or ended. Otherwise it must watch the record stay the same
+  for a whole term, or stay missing if the store shows that a cluster has used it. A job's launcher does that watching.
 - Silence does not prove that a job has ended. So a job that loses its claim by silence stays in the record as a
   *sharer*. If it returns, it takes the claim back, and a successor that still runs becomes a sharer too. Both then
   write, and keep each other's files (replicator.writeback.transfer.proof). A new mount without a job, and --take-over,
   end all shares.
 - The record is replaced only if it is still the one that was read, so one of two simultaneous claims fails.
 - A cluster that heals itself has generations. Only the elected node of the record's generation changes objects, and
-  it renews the claim at the start of each term.
+  it renews the claim when it is elected. Only its agents write a missing record again.
 - A new claim fails if a prefix above or below has a live owner. If the store is too large to search, each directory is
   checked before the first change in it.
 """
@@ -26,7 +27,16 @@ import msgspec
 import trio
 
 from fs.errors import STORE_CHANGED, STORE_OWNED
-from fs.safety_times import EXPIRED_S, FENCE_S, JOB_RENEW_S, RENEW_S, RETURN_S, VALID_S
+from fs.safety_times import (
+    EXPIRED_S,
+    FENCE_S,
+    JOB_RENEW_S,
+    LOOK_S,
+    RENEW_S,
+    RETURN_S,
+    VALID_S,
+    WATCH_S,
+)
 from fs.storage.base import (
     HIDDEN,
     OWNER_KEY,
@@ -35,9 +45,19 @@ from fs.storage.base import (
     StoreRefused,
     lacks_space,
 )
-from fs.storage.liveness import Life, LifeEvidence, judge_life
+from fs.storage.liveness import Life, LifeEvidence, Silence, judge_life
 from fs.storage.nested_stores import find_nested, prefixes_above
-from fs.storage.owner import HOW_TO_READ, Generation, Owned, Owner, decode_owner, read_record
+from fs.storage.owner import (
+    HOW_TO_READ,
+    Generation,
+    Owned,
+    Owner,
+    OwnerUnknown,
+    decode_owner,
+    read_record,
+    waiting_for,
+)
+from fs.storage.use_mark import note_release, shows_cluster
 from fs.threads import run_in_thread
 
 log = logging.getLogger("ckptfs.tier")
@@ -82,7 +102,8 @@ class Ownership:
         is_job: bool = False,
     ) -> None:
         self._store = store
-        self._me = me
+        self._me = msgspec.structs.replace(me, term_s=WATCH_S) if is_job else me
+        self._silence = Silence()
         self._was_last_owner = knows
         self._takes_over = takes_over
         self._is_job = is_job
@@ -101,15 +122,21 @@ class Ownership:
         self._writing = trio.Lock()
         self._free_prefixes: set[str] = set()  # directories without a live owner of their own
 
+    @property
+    def owner_id(self) -> str:
+        return self._me.id
+
     def claim(self) -> None:
         """Becomes the owner, or renews the claim. Blocks.
 
-        Raises StoreError if the store does not answer, and Owned if another mount has it. An owner that was replaced
-        never claims the store again, unless it is a sharer.
+        Raises StoreError if the store does not answer, Owned if another mount has it, and OwnerUnknown until further
+        calls tell. An owner that was replaced never claims the store again, unless it is a sharer.
         """
         if self._replaced:
             raise Owned(self._replaced)
         found, etag = self._read()
+        if found is None:
+            self._require_unused()
         self._require_claimable(found)
         is_new = (
             found is None
@@ -208,8 +235,8 @@ class Ownership:
                     advice = "this node joins the next cluster by itself"
                 self._replaced = f"{store} was taken over by {found.name}: {advice}"
                 raise Owned(self._replaced)
-            if not self._takes_over and not found.may_be_replaced_by(self._me):
-                raise Owned(found.refusal(self._store), STORE_OWNED)
+            if not self._takes_over:
+                self._require_expired(found)
             if not self._takes_over and self._was_last_owner:
                 # Installed copies of examples/deploy/slurm/prolog.sh match "since this arena was last mounted".
                 raise Owned(
@@ -217,6 +244,23 @@ class Ownership:
                     "start with an empty arena, or with --take-over to overwrite the changes",
                     STORE_CHANGED,
                 )
+
+    def _require_expired(self, owner: Owner) -> None:
+        evidence = owner.evidence_for(self._me)._replace(watched_s=self._silence.watched_s)
+        if (judge_life(evidence) if self._is_job else judge_life(evidence, owner.expiry)).is_over:
+            return
+        if self._is_job or evidence.exists or self._silence.was_broken:
+            raise Owned(owner.refusal(self._store), STORE_OWNED)
+        raise OwnerUnknown(waiting_for(self._store, owner, owner.expiry.total_s), STORE_OWNED)
+
+    def _require_unused(self) -> None:
+        """Raises OwnerUnknown or StoreError unless this mount may write a record that is missing."""
+        if self._generation is not None:
+            raise StoreError(f"{self._store.url(OWNER_KEY)} is missing")
+        if self._is_owner or self._takes_over or self._is_job:
+            return
+        if self._silence.watched_s < self._me.term_s and shows_cluster(self._store):
+            raise OwnerUnknown(waiting_for(self._store, None, self._me.term_s), STORE_OWNED)
 
     def _is_superseded(self, found: Owner, generation: Generation | None) -> bool:
         """Returns whether this node's cluster has given up the etcd of a generation."""
@@ -226,9 +270,9 @@ class Ownership:
         return recorded != generation and not generation.outdates(recorded)
 
     def belongs_to(self, generation: Generation) -> bool:
-        """Returns whether no other cluster and no later generation has the store. Blocks. Raises StoreError, Owned."""
+        """Returns whether the record names this cluster, and no later generation. Blocks. Raises StoreError, Owned."""
         found = self._read()[0]
-        return found is None or (
+        return found is not None and (
             found.id == self._me.id and not self._is_superseded(found, generation)
         )
 
@@ -254,7 +298,10 @@ class Ownership:
             )
 
     def _read(self, prefix: str = "") -> tuple[Owner | None, str]:
-        return read_record(self._store, prefix)
+        owner, etag = read_record(self._store, prefix)
+        if not prefix:
+            self._silence.look(etag, time.monotonic())
+        return owner, etag
 
     def _release(self) -> None:
         self._valid_until_s = float("-inf")
@@ -266,6 +313,7 @@ class Ownership:
         elif found is None or self._me.id not in found.sharers:
             return
         self._store.put(OWNER_KEY, msgspec.json.encode(found.without_sharer(self._me.id)), {}, etag)
+        note_release(self._store)
 
     async def run(self, is_active: Callable[[], bool] = lambda: True) -> None:
         """Renews the claim until cancelled. *is_active*: whether this node renews the claim of its cluster."""
@@ -278,11 +326,15 @@ class Ownership:
             try:
                 await self.claim_in_turn()
                 self._failure = None
+            except OwnerUnknown as error:
+                self._failure, wait_s = StoreError(str(error)), LOOK_S
             except Owned as error:
                 self._valid_until_s = float("-inf")
                 if str(error) != self._refusal:
                     log.error("uploads stopped: %s", error)
                 self._refusal = str(error)
+                if not self._is_owner and getattr(error, "code", "") == STORE_OWNED:
+                    wait_s = 2 * LOOK_S  # it keeps watching
             except StoreError as error:
                 self._failure = error
                 wait_s = REFUSED_RETRY_S if isinstance(error, StoreRefused) else RETRY_S

@@ -4,10 +4,12 @@ import contextlib
 import logging
 import math
 import stat
+import time
 from collections.abc import Callable
 
 import trio
 
+from fs.safety_times import LOOK_S
 from fs.storage.base import (
     OWNER_BYTES,
     OWNER_KEY,
@@ -17,7 +19,7 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.local_ids import is_real_root, local_gid
-from fs.storage.owner import require_known_format
+from fs.storage.owner import OwnerUnknown, require_known_format
 from fs.storage.ownership import OwnedStore, Ownership
 from fs.storage.retry import until_answered
 from fs.threads import run_in_thread
@@ -80,10 +82,18 @@ async def root_like_store(
 def claim_store(
     resources: Resources, store: ObjectStore, ownership: Ownership, *, is_reachable: bool
 ) -> StoreClaim:
-    """Becomes the owner of the object store. Raises Owned if another mount or cluster owns it."""
-    if is_reachable:  # otherwise claimed later, before the first upload
-        with contextlib.suppress(StoreError):
-            resources.ask_store(ownership.claim)
+    """Becomes the owner of the object store, and waits for a silent one. Raises Owned if another one lives."""
+    reason = ""
+    while is_reachable:  # otherwise claimed later, before the first upload
+        try:
+            with contextlib.suppress(StoreError):
+                resources.ask_store(ownership.claim)
+            break
+        except OwnerUnknown as error:
+            if str(error) != reason:
+                log.warning("%s", reason := str(error))
+        resources.on_progress()
+        time.sleep(LOOK_S / 2)
     return StoreClaim(ownership, OwnedStore(store, ownership), is_reachable)
 
 

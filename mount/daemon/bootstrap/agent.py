@@ -26,11 +26,11 @@ import trio
 
 from fs import presence
 from fs.errors import STORE_LOST, CkptfsError, CodedError
-from fs.safety_times import HEALING_S
+from fs.safety_times import HEALING_S, term_of
 from fs.storage.boards import Board
 from fs.storage.owner import Generation
 from mount.daemon.bootstrap import plan, protocol, succession
-from mount.daemon.bootstrap.arrival import START_S
+from mount.daemon.bootstrap.arrival import START_TERMS
 from mount.daemon.bootstrap.enrolment import is_renewal_due, renew_certificate
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.healing import Healer, StoreLost
@@ -53,7 +53,9 @@ log = logging.getLogger("ckptfs.bootstrap")
 ROUND_S, BUSY_ROUND_S, RETRY_S = 3.0, 0.1, 1.0
 MIN_LEASE_S = 5  # longer than an election
 QUORUM_WAIT_S = 120.0  # at a start without files: the other members may be booting
-STORE_WAIT_S = 10.0  # then etcd starts without a look at the store, as the cluster works without it
+STORE_WAIT_S = (
+    10.0  # then the node starts without a look at the store, as its cluster works without
+)
 ENTRY_WAIT_S = 30.0  # then the mount continues, and the node becomes a member later
 LOST_AFTER_S = 5.0
 LEAVE_S = 6.0
@@ -85,13 +87,14 @@ class Agent:
         self._healer: Healer | None = None
         if store is not None:
             self._healer = Healer(
-                state, store, self._roster, self._etcd, self._spare, self._pausing_rounds
+                state, store, self._roster, self._etcd, self._spare, lease_s, self._pausing_rounds
             )
         board: Board | None = job_board(Path(arguments["run_dir"]), settings) if is_job else None
         if store is not None and state.config().is_auto:
             board = admission_board(store)
         lag_s = self._healer.lag_s if self._healer else (lambda: None)
         self._server = JoinServer(state, self._roster, board, lag_s)
+        self._healing_s = START_TERMS * term_of(lease_s)
         self._turn = trio.Lock()  # of a round, or of the healer
         self._round = trio.CancelScope()
         self._failure: CkptfsError | None = None
@@ -303,13 +306,14 @@ class Agent:
     async def _report_start(self, *, is_settled: bool, has_quorum: bool) -> None:
         """Lets the mount continue if etcd is ready, or if the node has files to serve without it."""
         waited_s = time.monotonic() - self._started_s
-        limit_s = QUORUM_WAIT_S + (START_S if self._healer and self._healer.is_able else 0)
+        limit_s = QUORUM_WAIT_S + (self._healing_s if self._healer and self._healer.is_able else 0)
         has_files = not (self._arguments["is_new"] or (self._healer and self._healer.is_stranded))
         if is_settled or (waited_s > ENTRY_WAIT_S if has_quorum else has_files):
             self._is_starting = False
         elif waited_s > limit_s and (not self._is_patient or await self._has_dead_member()):
+            cause = self._problems.get("store") or self._quorum_advice()
             raise CkptfsError(
-                f"{self._quorum_advice()}; to give up that cluster and its files that are not uploaded, "
+                f"{cause}; to give up that cluster and its files that are not uploaded, "
                 f"remove {self._state.path}"
             )
         _send(self._link, {"type": "opening" if self._is_starting else "opened"})

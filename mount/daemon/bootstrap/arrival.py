@@ -3,10 +3,11 @@
 Invariants:
 - A founder saves its state before it claims the store. If it loses the race, that state names no owner, and goes.
 - A node forgets its cluster only when the store has another one that it may join, or none.
-- A node of the store's cluster starts also while the store is silent.
+- A node of the store's cluster starts also while the store is silent. Its agent decides whether its etcd may.
 """
 
 import contextlib
+import math
 import random
 import uuid
 from collections.abc import Awaitable, Callable
@@ -16,9 +17,9 @@ import trio
 from msgspec.structs import replace
 
 from fs.errors import STORE_OWNED, CkptfsError
-from fs.safety_times import CLAIM_S, EXPIRED_S, HEAL_S, LOOK_S, RENEW_S
+from fs.safety_times import CLAIM_S, LOOK_S, RENEW_S
 from fs.storage.base import OWNER_KEY, ObjectStore, StoreError, StoreRefused
-from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owned
+from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owned, waiting_for
 from fs.storage.ownership import Ownership
 from fs.threads import run_in_thread
 from mount.daemon.bootstrap.decision import NextStep, Situation, decide, next_record
@@ -27,7 +28,7 @@ from mount.daemon.bootstrap.protocol import NoGrant
 from mount.daemon.bootstrap.state_dir import StateDir
 from mount.daemon.bootstrap.tokens import NEW_TOKEN
 
-START_S = 2 * EXPIRED_S + HEAL_S  # a healing can be interrupted by the loss of its node
+START_TERMS = 3  # a healing can be interrupted by the loss of its node
 SILENT_STORE_S = 60.0  # for a node that cannot start without the store
 FIRST_LOOK_S = 10.0  # for the others
 RETRY_S = LOOK_S / 2
@@ -51,13 +52,18 @@ class NodeArrival:
     """The start of the node with this *state*. *on_waiting*: is called with the reason for a wait."""
 
     def __init__(
-        self, store: ObjectStore, state: StateDir, ways: Ways, on_waiting: Callable[[str], None]
+        self,
+        store: ObjectStore,
+        state: StateDir,
+        lease_s: float,
+        ways: Ways,
+        on_waiting: Callable[[str], None],
     ) -> None:
         self._store = store
         self._state = state
         self._ways = ways
         self._on_waiting = on_waiting
-        self._watch = OwnerWatch(store, state)
+        self._watch = OwnerWatch(store, state, lease_s)
         self._is_founder = self._is_checked = False
         self._first_owner_id = ""
         self._began_s = 0.0
@@ -69,12 +75,13 @@ class NodeArrival:
         A new node with a token may also return without a state. It then founds or joins as without a store.
         """
         self._began_s = answered_s = trio.current_time()
+        limit_s = math.inf
         while True:
             is_needed = self._is_founder or (self._ways.is_auto and not self._state.is_enrolled())
             try:
                 with trio.fail_after(SILENT_STORE_S if is_needed else FIRST_LOOK_S):
                     now = await self._look()
-                answered_s = trio.current_time()
+                answered_s, limit_s = trio.current_time(), START_TERMS * now.term_s
                 if not (reason := await self._step(now)):
                     return
             except (StoreError, trio.TooSlowError) as error:
@@ -87,8 +94,8 @@ class NodeArrival:
                     raise CkptfsError(
                         f"not mounted after {SILENT_STORE_S:.0f} s of {reason}"
                     ) from None
-            if trio.current_time() > self._began_s + START_S:
-                raise CkptfsError(f"not mounted after {START_S:.0f} s of {reason}; mount again")
+            if trio.current_time() > self._began_s + limit_s:
+                raise CkptfsError(f"not mounted after {limit_s:.0f} s of {reason}; mount again")
             self._on_waiting(reason)
             await trio.sleep(RETRY_S * random.uniform(0.5, 1.5))
 
@@ -166,27 +173,26 @@ class NodeArrival:
                 "its token"
             )
         if record is None:
-            return f"waiting for the owner of {store}, if it has one: {url} is no record of ckptfs"
-        is_expired = record.age_s() >= EXPIRED_S and step is NextStep.WAIT
+            return waiting_for(self._store, None, now.term_s)
         # A single mount cannot be joined. If it is dead, its record does not change.
-        is_live_mount = record.process is not None and self._watch.has_seen_renewal
-        if is_live_mount or not (may_join or is_expired):
+        is_live = step is NextStep.JOIN or self._watch.has_seen_renewal
+        if is_live and (record.process is not None or not may_join):
             text = record.refusal(self._store)
             if record.cluster is not None:
                 text += f"; this node has no token of that cluster: {NEW_TOKEN}"
             raise Owned(text, STORE_OWNED)
         if strangers := self._watch.strangers:
             return f"waiting for {url} to expire: it names {strangers[0]}, which belongs to another cluster"
-        text = f"waiting up to {EXPIRED_S:.0f} s for {record.name}, which owns {store}, to answer or to expire"
+        text = waiting_for(self._store, record, now.term_s)
         # a founder does not answer at once
         if self._watch.has_seen_renewal and trio.current_time() > self._owner[1] + RENEW_S:
             text += "; it seems to run, so check the network between the nodes"
         return text
 
 
-async def withdraw(store: ObjectStore, state: StateDir) -> None:
+async def withdraw(store: ObjectStore, state: StateDir, lease_s: float) -> None:
     """Releases the claim of a founder whose start has failed, so that the next start need not wait for it."""
-    watch = OwnerWatch(store, state)
+    watch = OwnerWatch(store, state, lease_s)
     with trio.move_on_after(FIRST_LOOK_S), contextlib.suppress(StoreError):
         now = await watch.look(has_quorum=True)
         listed = [node.id for node in now.address.nodes] if now.address else []

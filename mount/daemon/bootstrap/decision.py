@@ -4,9 +4,11 @@ arrival.py asks before a mount, and healing.py while it runs. Both write the rec
 still the one about which they have asked, so the store breaks every tie.
 
 Invariants:
-- A cluster is founded only on a record that is missing, released or expired, and whose nodes do not answer.
+- No wall clock decides. A silence counts only for as long as this node has watched it.
+- A cluster is founded only on a store that is unused, released or silent for a term, and whose nodes do not answer.
 - A new generation begins only after the elected node of the last one has stopped relying on its claim.
 - Only a node that the record lists takes over. A quorum removes a node from the list when its lease ends.
+- After a boot, a member's database is used only if the store shows no later change.
 - A node that is cut off from the store decides nothing.
 """
 
@@ -15,18 +17,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from fs.safety_times import EXPIRED_S, HEAL_S, LEASE_S, LOOK_S, RENEW_S, SILENT_S, VALID_S, WATCH_S
+from fs.safety_times import LEASE_S, LOOK_S, RENEW_S, WATCH_S, term_of
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
-
-# A quorum that the node cannot see has removed it from the list by then.
-GONE_S = 2 * LEASE_S + 2 * LOOK_S
+from fs.storage.use_mark import UseMark
 
 
 class NextStep(enum.Enum):
     FOUND = enum.auto()  # the store is free: forget an earlier cluster, and create one
     JOIN = enum.auto()  # another cluster has the store: forget an earlier one, and ask to join
-    WAIT = enum.auto()  # another owner has the store, and cannot be joined now
+    WAIT = enum.auto()  # the store has another owner, or may have one, which cannot be joined now
     CLAIM = enum.auto()  # the store is free for this node's cluster: write its record again
+    DISCARD = enum.auto()  # the database on this node's disk is outdated: delete it
     STAY = enum.auto()  # this node belongs to the record's generation: keep the claim
     STAND_BY = enum.auto()  # a later generation has begun: stop etcd, and keep the claim
     FOLLOW = enum.auto()  # that generation answers: give up the old database, and use the new one
@@ -44,156 +45,182 @@ class Sighting(NamedTuple):
 class Situation(NamedTuple):
     """What a node knows. The times that it has *watched* exclude its own pauses, and those of the store."""
 
-    record: Owner | None
-    now_ns: int
+    # the store
+    record: Owner | None  # None: it is missing or damaged
+    mark: UseMark | None = None  # read only without a record, and while `may_be_old`
+    is_used: bool = False  # without a record: something shows that a cluster has used the store
+    # this node
     node_id: str = ""
     cluster_id: str = ""  # "": it belongs to no cluster
     generation: Generation = Generation()
+    lease_s: float = LEASE_S
     is_mounted: bool = False
     is_auto: bool = False  # otherwise a new cluster would need new tokens
     has_quorum: bool = False
     lag_s: float | None = None  # as in Sighting
-    answers: tuple[Sighting, ...] = ()  # of the other listed nodes
-    is_damaged: bool = False  # the store has an object that is no record
-    unrenewed_s: float = 0.0  # watched: the record has not changed
+    may_be_old: bool = False  # its state directory may have come from an image
+    position: int | None = None  # the end of its member's log, if the record cannot vouch for that
+    # the other nodes
+    answers: tuple[Sighting, ...] = ()  # of those that are listed
+    unrenewed_s: float = 0.0  # watched: the record has not changed, or has stayed missing
     unled_s: float = 0.0  # watched: neither this node nor the record has shown a quorum
     gone_s: float = 0.0  # watched: the machines of all other members have refused connections
+    late_s: float = 0.0  # at least: since a node with a quorum has renewed the record
 
     @property
     def address(self) -> ClusterAddress | None:
         return None if self.record is None else self.record.cluster
 
+    @property
+    def term_s(self) -> float:
+        """After so long a silence, the owner has stopped writing, and its last requests have ended."""
+        if self.record is not None and self.record.id != self.cluster_id:
+            return self.record.expiry.total_s
+        return max(term_of(self.lease_s), self.record.term_s if self.record else 0)
+
+    @property
+    def is_listed(self) -> bool:
+        return any(node.id == self.node_id for node in (self.address.nodes if self.address else ()))
+
+    @property
+    def other_lags_s(self) -> list[float]:
+        """The lag of each other listed node that could take over."""
+        return [answer.lag_s for answer in self.answers if answer.lag_s is not None]
+
 
 def decide(now: Situation) -> NextStep:
     """Returns the next step of a node."""
     record = now.record
-    if record is None or record.id != now.cluster_id:
-        return _decide_as_stranger(now)
-    if (address := record.cluster) is None:
-        # An elected node of 0.8.0 has written the record. It knows no generations, so nothing would stop it.
-        return NextStep.STAY
-    generation = address.generation
+    if record is not None and record.id != now.cluster_id:
+        return _decide_beside_other_owner(now, record)
+    if record is None and not _was_last_owner(now):
+        # Someone may have deleted the record of a live cluster, which writes it again within a term.
+        is_free = not now.is_used or now.unrenewed_s >= now.term_s
+        return NextStep.FOUND if is_free else NextStep.WAIT
 
-    if generation.by == now.node_id and not (generation.is_ready and now.generation.is_ready):
-        # This node has won the generation, and has not finished it: it was restarted, or a reply was lost.
+    # The store belongs to this node's cluster.
+    if _has_old_database(now):
+        return NextStep.DISCARD
+    if record is None:
+        if now.mark is not None and now.mark.generation > now.generation.number:
+            # Only the nodes of the later generation can write the record again.
+            return NextStep.FOUND if now.unrenewed_s >= now.term_s else NextStep.STAND_BY
+        # A member goes first, because it lists itself, and can then take over.
+        is_first = now.has_quorum or now.position is not None
+        return NextStep.CLAIM if is_first or now.unrenewed_s >= RENEW_S else NextStep.STAY
+    if record.cluster is None:
+        return NextStep.STAY  # a node with a quorum adds the address
+    generation = record.cluster.generation
+
+    if _is_taking_over(now, generation):
         if now.lag_s is not None:
             return NextStep.TAKE_OVER
         # Its copy has turned out to be older than the store. Another one may be better.
-        return NextStep.STAND_BY if _copies(now) else NextStep.DISSOLVE
+        return NextStep.STAND_BY if now.other_lags_s else NextStep.DISSOLVE
 
     is_behind = generation != now.generation and not now.generation.outdates(generation)
-    if (
-        is_behind
-        and generation.is_ready
-        and any(generation == one.generation for one in now.answers)
-    ):
+    is_answering = any(answer.generation == generation for answer in now.answers)
+    if is_behind and generation.is_ready and is_answering:
         return NextStep.FOLLOW  # also for two old members that have a quorum of their own
     waiting = NextStep.STAND_BY if is_behind else NextStep.STAY
     if now.has_quorum and not is_behind:
         return waiting
-    if any(not node.id for node in address.nodes):
+    if any(not node.id for node in record.cluster.nodes):
         return waiting  # members of 0.8.0 would not follow
 
-    # The elected node stops writing VALID_S after its last renewal. The record's age needs the clocks to agree.
-    led_s = (now.now_ns - address.led_ns) / 1e9
-    silent_s = max(now.unled_s - VALID_S, min(now.unled_s - HEAL_S, led_s - EXPIRED_S))
-    if now.lag_s is not None and any(node.id == now.node_id for node in address.nodes):
-        # Without members there is no quorum, and a new one renews the record before it writes.
-        # This node's members say nothing about those of a later generation.
-        gone_s = 0.0 if is_behind else min(now.gone_s, now.unled_s)
-        overdue_s = max(silent_s, gone_s - GONE_S)
+    # The record's generation has no quorum, as far as this node can tell.
+    if now.lag_s is not None and now.is_listed:
         # A better copy goes first, but not for ever: its node may be cut off from the store.
-        is_second = any(lag_s < now.lag_s - LOOK_S for lag_s in _copies(now))
-        return NextStep.TAKE_OVER if overdue_s >= (RENEW_S if is_second else 0) else waiting
+        is_second = any(lag_s < now.lag_s - LOOK_S for lag_s in now.other_lags_s)
+        courtesy_s = RENEW_S if is_second else 0
+        # The elected node has stopped writing. Its successor lets the last requests end.
+        has_claim_ended = now.unled_s >= now.term_s - WATCH_S + courtesy_s
+        # Without members there is no quorum. One that this node cannot see would have taken it off the list by now.
+        # This node's members say nothing about those of a later generation.
+        removal_s = 2 * now.lease_s + 2 * LOOK_S
+        are_members_gone = not is_behind and min(now.gone_s, now.unled_s) >= removal_s + courtesy_s
+        return NextStep.TAKE_OVER if has_claim_ended or are_members_gone else waiting
 
     # This node has no copy that is known to be current. With the names in its own cache, a part of a save could look
     # whole. So if no listed node is left, the store is the only truth.
+    if now.other_lags_s:
+        return waiting
     if record.released:
         # Its last node has unmounted, so a fresh machine would found at once. With tokens, that needs a person.
-        silent_s = now.unled_s if now.is_auto else 0.0
-    return NextStep.DISSOLVE if silent_s >= WATCH_S and not _copies(now) else waiting
+        return NextStep.DISSOLVE if now.is_auto and now.unled_s >= WATCH_S else waiting
+    return NextStep.DISSOLVE if now.unled_s >= now.term_s else waiting
 
 
-def _decide_as_stranger(now: Situation) -> NextStep:
-    """Decides for a node whose cluster, if it has one, is not the owner of the store."""
-    record = now.record
-    if record is None:
-        if now.cluster_id:
-            return NextStep.CLAIM  # someone has deleted or damaged the record
-        # a live owner replaces a damaged record with its next renewal
-        return NextStep.WAIT if now.is_damaged and now.unrenewed_s < SILENT_S else NextStep.FOUND
-    address = record.cluster
-    if address is not None and now.answers:
+def _decide_beside_other_owner(now: Situation, record: Owner) -> NextStep:
+    """Decides for a node whose cluster, if it has one, is not in the *record*."""
+    if record.cluster is not None and now.answers:
         return NextStep.JOIN
-    is_expired = (now.now_ns - record.renewed_ns) / 1e9 >= EXPIRED_S
-    if address is not None:
-        # After an outage of the store, the record is old although its cluster lives. And a clock may be far ahead.
-        is_expired = now.unrenewed_s >= (WATCH_S if is_expired else EXPIRED_S)
-    if not (record.released or is_expired):
+    if not record.released and now.unrenewed_s < now.term_s:
         return NextStep.WAIT
-    # A job or a single mount has used the store between two mounts of this cluster, whose etcd is outdated now.
-    is_continued = bool(now.cluster_id) and address is None and not (now.is_mounted or now.is_auto)
+    # A job or a single mount has used the store between two mounts of a cluster with tokens, which then goes on.
+    is_continued = now.cluster_id and record.cluster is None and not (now.is_mounted or now.is_auto)
     return NextStep.CLAIM if is_continued else NextStep.FOUND
+
+
+def _was_last_owner(now: Situation) -> bool:
+    """Returns whether a store without a record belongs to this node's cluster."""
+    if now.mark is not None:
+        return now.mark.cluster_id == now.cluster_id
+    # The whole hidden folder is gone, so nothing can show that a state directory is current.
+    return bool(now.cluster_id) and not now.may_be_old
+
+
+def _has_old_database(now: Situation) -> bool:
+    """Returns whether the store may have a change that the database on this node's disk lacks."""
+    if now.position is None:
+        return False
+    if now.address is not None and now.address.generation.outdates(now.generation):
+        return True
+    if now.mark is None or now.mark.cluster_id != now.cluster_id:
+        return now.address is not None and now.address.has_mark  # someone has deleted it
+    return (now.generation.number, now.position) < (now.mark.generation, now.mark.position)
+
+
+def _is_taking_over(now: Situation, generation: Generation) -> bool:
+    """Returns whether this node has won the record's generation, and was restarted or lost a reply before its end."""
+    return generation.by == now.node_id and not (generation.is_ready and now.generation.is_ready)
 
 
 def is_stranded(now: Situation) -> bool:
     """Returns whether a node's cluster will be dissolved, unless a node with a copy returns."""
-    if (address := now.address) is None or not now.is_auto or now.has_quorum or _copies(now):
+    if now.address is None or not now.is_auto or now.has_quorum or now.other_lags_s:
         return False
-    return now.lag_s is None or all(node.id != now.node_id for node in address.nodes)
-
-
-def _copies(now: Situation) -> list[float]:
-    """Returns the lag of each other listed node that could take over."""
-    return [answer.lag_s for answer in now.answers if answer.lag_s is not None]
+    return now.lag_s is None or not now.is_listed
 
 
 def next_record(now: Situation, step: NextStep, own: Owner, me: ListedNode) -> Owner | None:
     """Returns the record that a step writes; None if it writes none.
 
-    *own*: the record of this node's cluster, with its generation. With a quorum, it lists the live nodes.
+    *own*: the record of this node's cluster, with its generation and new times. With a quorum, it lists the live nodes.
     """
-    record, address = now.record, now.address
+    record, address, replace = now.record, now.address, msgspec.structs.replace
     assert own.cluster is not None
     if step is NextStep.CLAIM:
-        return _renewed(now, own, own.cluster, is_led=True)
-    if record is None or record.id != now.cluster_id or step is NextStep.FOLLOW:
+        return own
+    if record is None or record.id != now.cluster_id or step in (NextStep.FOLLOW, NextStep.DISCARD):
         return None
     if step is NextStep.DISSOLVE:
-        ended = msgspec.structs.replace(own, id=f"{own.id}-dissolved", released=True)
         assert address is not None
-        return _renewed(now, ended, msgspec.structs.replace(address, nodes=()), is_led=False)
+        ended = replace(address, nodes=())
+        return replace(own, id=f"{own.id}-dissolved", released=True, cluster=ended)
     if step is NextStep.TAKE_OVER:
         assert address is not None
-        if address.generation.by == me.id and not (
-            address.generation.is_ready and now.generation.is_ready
-        ):
-            return _renewed(now, own, address, is_led=True)
-        # The others stay listed until it is ready: if this node dies first, their copies are still current.
-        generation = Generation(
-            max(address.generation.number, now.generation.number) + 1, me.id, False
-        )
-        nodes = me, *(node for node in address.nodes if node.id != me.id)
-        begun = msgspec.structs.replace(address, generation=generation, nodes=nodes)
-        return _renewed(now, own, begun, is_led=True)
+        if not _is_taking_over(now, address.generation):
+            number = max(address.generation.number, now.generation.number) + 1
+            # The others stay listed until it is ready: if this node dies first, their copies are still current.
+            nodes = me, *(node for node in address.nodes if node.id != me.id)
+            address = replace(address, generation=Generation(number, me.id, False), nodes=nodes)
+        return replace(own, cluster=replace(address, led_ns=own.renewed_ns))
+    renewed = replace(record, renewed_ns=own.renewed_ns)
     if step is NextStep.STAY and now.has_quorum:
         # The elected node renews the record. Others do so only if it fails to, or if the list has changed.
-        is_listed = address is not None and (address.generation, address.nodes) == (
-            own.cluster.generation,
-            own.cluster.nodes,
-        )
-        is_late = address is not None and (now.now_ns - address.led_ns) / 1e9 > 1.5 * RENEW_S
-        if is_listed and (record.released or not is_late):
-            return None
-        return _renewed(now, record, own.cluster, is_led=True)
+        is_same = address is not None and replace(address, led_ns=own.renewed_ns) == own.cluster
+        is_late = now.late_s >= RENEW_S and not record.released
+        return None if is_same and not is_late else replace(renewed, cluster=own.cluster)
     # A survivor keeps the claim, so that no fresh machine founds a second cluster beside its RAM.
-    is_due = (now.now_ns - record.renewed_ns) / 1e9 > RENEW_S or now.unrenewed_s > RENEW_S
-    return _renewed(now, record, address, is_led=False) if is_due and not record.released else None
-
-
-def _renewed(
-    now: Situation, record: Owner, address: ClusterAddress | None, *, is_led: bool
-) -> Owner:
-    if is_led and address is not None:
-        address = msgspec.structs.replace(address, led_ns=now.now_ns)
-    return msgspec.structs.replace(record, renewed_ns=now.now_ns, cluster=address)
+    return renewed if now.unrenewed_s > RENEW_S and not record.released else None

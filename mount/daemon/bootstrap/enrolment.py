@@ -121,7 +121,7 @@ class Enrolment(NamedTuple):
             if is_new and not (state.has_etcd_data() and len(known_members(state.tls)) > 1):
                 with contextlib.suppress(CkptfsError, OSError):
                     if state.is_enrolled() and (store := self._store(loaded)) is not None:
-                        trio.run(withdraw, store, state)
+                        trio.run(withdraw, store, state, loaded.settings.lease_s)
                 with contextlib.suppress(CkptfsError, OSError):
                     state.discard()
             if isinstance(error, CkptfsError):
@@ -157,6 +157,8 @@ class Enrolment(NamedTuple):
         ):
             state.forget()  # the node can be admitted again
         before = state.node_id() if state.is_enrolled() else ""
+        if before and self.run is not None and not self.run.has_data():
+            state.update(may_be_old=True)
         if (store := self._store(loaded)) is not None:
             ways = Ways(
                 partial(self._found_on, loaded, store) if not self.given.join else None,
@@ -166,7 +168,9 @@ class Enrolment(NamedTuple):
                 self.takes_over,
             )
             try:
-                trio.run(NodeArrival(store, state, ways, self.on_waiting).run)
+                trio.run(
+                    NodeArrival(store, state, loaded.settings.lease_s, ways, self.on_waiting).run
+                )
             except NoConditionalWrites:
                 if self._is_auto:  # with --new-cluster, a person has chosen the founder
                     raise

@@ -4,6 +4,7 @@ Invariants:
 - A node reads the record before it starts etcd, while it has no quorum, and regularly as a member. So the
   requests of an idle cluster do not grow with its size.
 - The member of an outdated generation does not run. It stops before a node that it cannot hear may begin a new one.
+- After a boot, the member neither runs nor counts as a copy until the store has shown that it is current.
 - The claim is renewed during a takeover, however long that takes.
 """
 
@@ -22,11 +23,13 @@ from fs.errors import CkptfsError
 from fs.safety_times import LOOK_S, RENEW_S
 from fs.storage.base import OWNER_KEY, ObjectStore, StoreError
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
+from fs.threads import run_in_thread
 from mount.daemon.bootstrap import succession
 from mount.daemon.bootstrap.decision import NextStep, Situation, decide, is_stranded, next_record
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.owner_watch import OwnerWatch, address_of
 from mount.daemon.bootstrap.protocol import refuses
+from mount.daemon.bootstrap.raft_log import RaftLog
 from mount.daemon.bootstrap.roster import Roster, remember_members
 from mount.daemon.bootstrap.spare import Spare
 from mount.daemon.bootstrap.state_dir import CA_KEY, Address, StateDir
@@ -57,10 +60,11 @@ class Healer:
         roster: Roster,
         etcd: EtcdProcess,
         spare: Spare,
+        lease_s: float,
         pausing_rounds: Callable[[], AbstractAsyncContextManager[None]],
     ) -> None:
         self._state = state
-        self._watch = OwnerWatch(store, state)
+        self._watch = OwnerWatch(store, state, lease_s)
         self._roster = roster
         self._etcd = etcd
         self._spare = spare
@@ -69,7 +73,9 @@ class Healer:
         self._looked_s = self._read_s = -math.inf  # the last attempt, and the last success
         self._has_failed = False
         self.has_looked = trio.Event()
-        self.may_run_etcd = state.config().generation.is_ready
+        if state.config().may_be_old and not state.has_etcd_data():
+            state.update(may_be_old=False)  # a database that it gets later is current
+        self.may_run_etcd = state.config().generation.is_ready and not state.config().may_be_old
         self.problem = ""
         self.is_stranded = False
 
@@ -88,6 +94,9 @@ class Healer:
 
     def lag_s(self) -> float | None:
         """Returns for how long this node's copy of the database has been cut off; None if it could not take over."""
+        return None if self._state.config().may_be_old else self._lag_s()
+
+    def _lag_s(self) -> float | None:
         is_voter = self._state.is_voter()
         if not (is_voter or self._spare.revision) or not presence.exists(self._state.tls / CA_KEY):
             return None
@@ -104,6 +113,8 @@ class Healer:
                 except (CkptfsError, OSError) as error:
                     self._has_failed = True
                     self.problem = "" if self._roster.has_quorum else f"cannot heal now: {error}"
+                    if self._state.config().may_be_old:
+                        self.problem = f"etcd starts here once the store shows that this disk is current: {error}"
                     self._looked_s = time.monotonic()
                 self.has_looked.set()
             await trio.sleep(LOOK_S / 8)
@@ -142,8 +153,10 @@ class Healer:
             return False  # if the members stop, it loses its quorum
         if (nodes := self._nodes()) != self._listed() or self._has_failed:
             return waited_s >= (LOOK_S if self._has_failed else LOOK_S / 2)
-        is_first = next(node for node in nodes if node.is_member).id == self._me().id
-        return waited_s >= (RENEW_S if is_first else 2 * RENEW_S)
+        if next(node for node in nodes if node.is_member).id != self._me().id:
+            return waited_s >= 2 * RENEW_S
+        # the first member notices a deleted record, and a look at a directory costs nothing
+        return waited_s >= (2 * LOOK_S if self._watch.store.limits.cheap_heads else RENEW_S)
 
     def _me(self) -> ListedNode:
         address = self._state.config().address
@@ -163,6 +176,9 @@ class Healer:
         if has_quorum:  # after a pause of this node, its last round proves nothing
             with contextlib.suppress(EtcdError):
                 await self._roster.read()
+        is_unlisted = now.record is None and not self._roster.has_quorum
+        if now.may_be_old or (is_unlisted and self._state.is_voter()):
+            now = now._replace(position=await run_in_thread(_end_of_log, self._state))
         self._record = now.record
         self._looked_s = self._read_s = time.monotonic()
         return now._replace(
@@ -170,7 +186,7 @@ class Healer:
             is_auto=self._state.config().is_auto,
             has_quorum=has_quorum and self._roster.has_quorum,
             generation=self._state.config().generation,
-            lag_s=self.lag_s(),
+            lag_s=self._lag_s(),
         )
 
     async def _step(self) -> None:
@@ -178,6 +194,11 @@ class Healer:
         step, self.problem, self.is_stranded = decide(now), "", is_stranded(now)
         if step in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
             raise StoreLost(self._describe_loss(now))
+        if step is NextStep.DISCARD:
+            await self._discard()
+            return
+        if now.may_be_old:
+            self._state.update(may_be_old=False)
         if not self._state.config().cluster_id:
             step = step if step in (NextStep.FOLLOW, NextStep.STAND_BY) else NextStep.STAY
         elif record := next_record(now, step, self._watch.own_record(self._nodes()), self._me()):
@@ -191,6 +212,8 @@ class Healer:
             log.warning("%s was deleted or is no record of ckptfs; wrote it again", url)
         elif step is NextStep.DISSOLVE:
             raise StoreLost("no node with a current copy of the cluster's file names is left")
+        elif step is NextStep.STAND_BY:
+            await self._stand_by(address)
         elif address is None:
             pass
         elif step is NextStep.TAKE_OVER:
@@ -199,25 +222,35 @@ class Healer:
         elif step is NextStep.FOLLOW:
             async with self._pausing_rounds():
                 await self._follow(address)
-        elif step is NextStep.STAND_BY:
-            await self._stand_by(address)
         self.may_run_etcd = (
             step is not NextStep.STAND_BY and self._state.config().generation.is_ready
         )
 
     def _describe_loss(self, now: Situation) -> str:
-        assert now.record is not None
+        if now.record is None:
+            return f"{self._watch.store.describe()}: nothing shows that it still belongs to this node's cluster"
         is_dissolved = now.record.id.startswith(f"{now.cluster_id}-")
         owner = "another cluster" if now.record.process is None else now.record.name
         what = "this node's cluster has lost all its file names" if is_dissolved else ""
         return f"{self._watch.store.describe()}: {what or f'it was taken over by {owner}'}"
 
-    async def _stand_by(self, address: ClusterAddress) -> None:
-        nodes = ", ".join(node.host for node in address.nodes[:1]) or "no node"
-        self.problem = (
-            f"{self._watch.store.url(OWNER_KEY)} names generation {address.generation.number} of etcd, which does "
-            f"not answer yet ({nodes}); if this lasts, check the network, and who writes to the store"
-        )
+    async def _discard(self) -> None:
+        store = self._watch.store.describe()
+        log.warning("this node's copy of etcd is older than %s; deleting it", store)
+        await self._stop_etcd()
+        self._state.erase_etcd_data()
+        self._state.update(first_token=None)
+        self._looked_s = -math.inf
+
+    async def _stand_by(self, address: ClusterAddress | None) -> None:
+        url = self._watch.store.url(OWNER_KEY)
+        self.problem = f"{url} is missing; waiting for the nodes of a later generation of etcd"
+        if address is not None:
+            nodes = ", ".join(node.host for node in address.nodes[:1]) or "no node"
+            self.problem = (
+                f"{url} names generation {address.generation.number} of etcd, which does not answer yet ({nodes}); "
+                "if this lasts, check the network, and who writes to the store"
+            )
         if self.may_run_etcd or self._etcd.pid is not None:
             await self._stop_etcd()
 
@@ -303,8 +336,18 @@ class Healer:
                 return False
             # From now on the store changes again, so the copies of the other nodes are outdated.
             nodes = (self._me(),) if generation.is_ready else address.nodes
-            address = ClusterAddress(address.authority, generation, nodes, now.now_ns)
-            record = msgspec.structs.replace(record, renewed_ns=now.now_ns, cluster=address)
+            address = msgspec.structs.replace(
+                address, generation=generation, nodes=nodes, led_ns=time.time_ns()
+            )
+            record = msgspec.structs.replace(record, renewed_ns=address.led_ns, cluster=address)
             if await self._watch.write(record, is_decisive=generation.is_ready):
                 self._record = record
                 return True
+
+
+def _end_of_log(state: StateDir) -> int:
+    """Returns the index of the last entry that a member has; 0 if its log has none."""
+    try:
+        return RaftLog(state.etcd_data).position[1]
+    except ValueError:
+        return 0

@@ -13,10 +13,12 @@ import msgspec
 import trio
 
 from fs.errors import CkptfsError
+from fs.safety_times import term_of
 from fs.storage.base import OWNER_KEY, KeyTaken, ObjectStore, StoreError
 from fs.storage.liveness import Silence
 from fs.storage.options import S3Options, open_store
 from fs.storage.owner import ClusterAddress, ListedNode, Owner, read_record
+from fs.storage.use_mark import read_mark, shows_cluster
 from fs.threads import run_in_thread
 from mount.config.settings import DEFAULT_NAME
 from mount.daemon.bootstrap import protocol
@@ -45,34 +47,44 @@ def address_of(node: ListedNode) -> Address:
 
 
 class OwnerWatch:
-    """The record in *store*, as the node with this *state* sees it. The methods raise StoreError, Owned.
+    """The record in *store*, as the node with this *state* and lease sees it. The methods raise StoreError, Owned.
 
     `strangers`: the listed addresses at which a node of another cluster has answered.
     """
 
-    def __init__(self, store: ObjectStore, state: StateDir) -> None:
+    def __init__(self, store: ObjectStore, state: StateDir, lease_s: float) -> None:
         self.store = store
+        self._lease_s = lease_s
         self.strangers: list[Address] = []
         self._state = state
         self._etag = ""
         self._unrenewed, self._unled, self._gone = Silence(), Silence(), Silence()
+        self._late = Silence(math.inf)
 
     @property
     def has_seen_renewal(self) -> bool:
         """Whether the record has changed between two looks."""
-        return self._unrenewed.broken_s > -math.inf
+        return self._unrenewed.was_broken
 
     async def look(self, *, has_quorum: bool = False) -> Situation:
         """Returns the situation, without the facts that only a running node has."""
         record, self._etag = await run_in_thread(read_record, self.store, abandon_on_cancel=True)
-        now = Situation(record, time.time_ns(), is_damaged=record is None and bool(self._etag))
+        now = Situation(record, lease_s=self._lease_s)
         if self._state.is_enrolled():
             config = self._state.config()
             now = now._replace(
                 node_id=self._state.node_id(),
                 cluster_id=config.cluster_id or self._presumed_id(record),
                 generation=config.generation,
+                may_be_old=config.may_be_old,
             )
+        if now.cluster_id and (record is None or now.may_be_old):
+            now = now._replace(
+                mark=await run_in_thread(read_mark, self.store, abandon_on_cancel=True)
+            )
+        if record is None:
+            is_used = await run_in_thread(shows_cluster, self.store, abandon_on_cancel=True)
+            now = now._replace(is_used=is_used or bool(self._etag))
         address = now.address
         is_own = record is not None and record.id == now.cluster_id
         is_calm = has_quorum and is_own and (not address or address.generation == now.generation)
@@ -85,6 +97,7 @@ class OwnerWatch:
             unrenewed_s=self._unrenewed.look(self._etag, now_s),
             unled_s=self._unled.look(restart if is_calm else led, now_s),
             gone_s=self._gone.look(are_gone or restart, now_s),
+            late_s=self._late.look(led, now_s),
         )
 
     def _presumed_id(self, record: Owner | None) -> str:
@@ -136,9 +149,12 @@ class OwnerWatch:
 
     def own_record(self, nodes: tuple[ListedNode, ...]) -> Owner:
         """Returns the record of this node's cluster, for decision.next_record."""
-        config = self._state.config()
-        address = ClusterAddress(self._state.authority(), config.generation, nodes)
-        return Owner(config.cluster_id, f"cluster {DEFAULT_NAME}", cluster=address)
+        config, now_ns, name = self._state.config(), time.time_ns(), f"cluster {DEFAULT_NAME}"
+        address = ClusterAddress(
+            self._state.authority(), config.generation, nodes, now_ns, has_mark=True
+        )
+        term_s = term_of(self._lease_s)
+        return Owner(config.cluster_id, name, renewed_ns=now_ns, cluster=address, term_s=term_s)
 
     async def write(self, record: Owner, *, is_decisive: bool = False) -> bool:
         """Returns whether the record was written. *is_decisive*: the node acts on that, so it is read again."""

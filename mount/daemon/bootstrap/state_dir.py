@@ -90,7 +90,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     *is_auto*: it admits nodes through the store.
 
     Only in a cluster that heals itself, and once the node knows them: its *cluster_id*, its *store*, and the
-    *generation* of etcd to which this node's member and endpoints belong.
+    *generation* of etcd to which this node's member and endpoints belong. *may_be_old*: the machine has booted, perhaps
+    from an image, and has not compared this state with the store yet.
     """
 
     node: str
@@ -105,6 +106,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     cluster_id: str = ""
     store: str = ""
     generation: Generation = Generation()
+    may_be_old: bool = False
 
 
 class _StateFormat(msgspec.Struct):
@@ -218,7 +220,8 @@ class StateDir:
 
     def erase_etcd_data(self) -> None:
         """Deletes the data of a member that its cluster has removed."""
-        self.update(member_id=0)  # first, so that a part of it is not taken for a copy
+        # first, so that a part of it is not taken for a copy
+        self.update(member_id=0, may_be_old=False)
         _remove([self.etcd_data])
 
     def forget(self) -> None:

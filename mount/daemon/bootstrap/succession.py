@@ -16,10 +16,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import HIDDEN, ListedObject, ObjectInfo, ObjectStore
-from fs.storage.object_metadata import parse_metadata
+from fs.storage.object_metadata import MAX_VERSION, parse_metadata
 from fs.storage.owner import Generation
 from fs.threads import for_each, run_in_thread
 from mount.daemon.bootstrap import recovery

@@ -53,6 +53,7 @@ class ClusterPublishing:
         self._paths = core.paths
         self._kernel = core.kernel
         self._locations = locations
+        self._is_job = core.resources.is_job
         self.imports: DirectoryImport | None = None
         if (store := as_directory(uploads.transfer.store)) is not None:
             self.imports = DirectoryImport(
@@ -137,8 +138,11 @@ class ClusterPublishing:
 
     async def stop(self) -> None:
         """Lets another node publish to the object store. Raises EtcdError."""
+        # With a released claim, a new machine would at once found a cluster without the files that wait here.
+        differences = self.uploads.differences
+        has_pending = self.is_publisher() and differences.count() > differences.count_skipped()
         with trio.move_on_after(RESIGN_TIMEOUT_S):  # a request to the store may take longer
             await self.leader.resign()
             await self._abort_leftovers()
-        if len(self._membership.members) <= 1:
+        if len(self._membership.members) <= 1 and (self._is_job or not has_pending):
             await self.uploads.claim.ownership.release()

@@ -21,11 +21,12 @@ import msgspec
 
 from fs import presence
 from fs.errors import CkptfsError
-from fs.safety_times import CLAIM_S, LOOK_S
+from fs.safety_times import CLAIM_S, LOOK_S, TERM_S
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
 from fs.storage.boards import ERRORS, Board
 from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, NodeCounts, Silence, judge_life
 from fs.storage.owner import UNDECODABLE, Owner, last_owner, read_owner, release_ended
+from fs.storage.use_mark import is_marked
 from mount.console.output import say_error, say_warnings
 from mount.run.meeting.meeting import CLAIM_NOTE
 from mount.run.node.places import is_free
@@ -160,7 +161,11 @@ class JobClaim:
                     note = msgspec.json.encode(msgspec.structs.replace(record, before=None))
                     self._before = bytes(self.store.read(OWNER_KEY, OWNER_BYTES)[0]), note.decode()
             except (ObjectMissing, *UNDECODABLE):
-                return Predecessor()
+                if self._silence.look(None, time.monotonic()) >= TERM_S or not is_marked(
+                    self.store
+                ):
+                    return Predecessor()
+                refusal = f"{self.store.describe()} was used by a cluster, and {OWNER_KEY} is missing or damaged"
             if not refusal:
                 return Predecessor(owner.id, record is not None)
             if waited.look() > CLAIM_S:
@@ -185,7 +190,7 @@ class JobClaim:
         if record.job == self._job and record.restarts < self._restarts:
             evidence = evidence._replace(has_left=True)  # Slurm has requeued the job
         nodes = NodeCounts() if evidence.has_left else self._gather(record, places, known)
-        life = judge_life(evidence._replace(nodes=nodes))
+        life = judge_life(evidence._replace(nodes=nodes, watched_s=watched_s), owner.expiry)
         # A start that follows a job does not wait for the expiry. Release 0.5.0 has no places, and renews less often.
         has_mounted = bool(record.addresses) or "" in record.places
         follows = nodes.ended or (has_mounted and (self._covers or record.job == self._job != ""))

@@ -48,6 +48,7 @@ from replicator.cluster.schema import (
 )
 from replicator.writeback.cluster.group_commit import Changes, GroupCommit
 from replicator.writeback.cluster.shared_uploads import SharedUploads
+from replicator.writeback.cluster.store_marker import StoreMarker
 from replicator.writeback.cluster.store_records import StoreRecords
 from replicator.writeback.cluster.upload_requests import UploadRequests
 from replicator.writeback.publisher import Publisher
@@ -96,6 +97,7 @@ class Leader:
         ownership: Ownership | None = None,
     ) -> None:
         self._ownership = ownership
+        self._marker: StoreMarker | None = None
         self._etcd = etcd
         self._me = me.encode()
         self._arena = arena
@@ -282,7 +284,10 @@ class Leader:
         self.changed.send()
         revision = await self._catch_up()
         if self._ownership is not None:
-            self._ownership.begin_term(await _generation_of(self._etcd))
+            self._ownership.begin_term(generation := await _generation_of(self._etcd))
+            self._marker = StoreMarker(
+                self._etcd, self._transfer.store, self._ownership.owner_id, generation.number
+            )
             # `Ownership.run` repeats a failure and reports it, but begins only when the node has mounted
             with trio.move_on_after(RENEWAL_S), contextlib.suppress(CkptfsError):
                 await self._ownership.claim_in_turn()
@@ -298,6 +303,8 @@ class Leader:
             nursery.start_soon(self._supervise_term, nursery.cancel_scope)
             nursery.start_soon(self._follow_objects, OBJECTS, revision)
             nursery.start_soon(self.requests.run)
+            if self._marker is not None:
+                nursery.start_soon(self._marker.run)
             nursery.start_soon(self.uploads.run)
             await self._publisher.run()
 
@@ -374,6 +381,8 @@ class Leader:
     async def record_intent(self, unit: str, keys: list[str]) -> None:
         """Writes to etcd which objects of a unit are about to change. No *keys*: the changes are complete."""
         await self.write_keys({unsure_key(unit): msgspec.json.encode(keys) if keys else None})
+        if keys and self._marker is not None:
+            await self._marker.cover()
 
     def transaction(self) -> Txn:
         """Returns a transaction that succeeds only while this node publishes."""

@@ -27,7 +27,6 @@ from fs.checkpoints.records import (
     replace,
 )
 from fs.checkpoints.saves import PATIENCE_NS
-from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import directory_of, paths_above
 from fs.storage import manifests
@@ -41,7 +40,7 @@ from fs.storage.base import (
 )
 from fs.storage.local_ids import local_uid
 from fs.storage.manifests import LESSONS_KEY, ListedFile, Manifest, manifest_key, unfinished_key
-from fs.storage.object_metadata import ALL_READERS, parse_metadata, readers_of
+from fs.storage.object_metadata import ALL_READERS, MAX_VERSION, parse_metadata, readers_of
 from fs.threads import in_slices, run_in_thread
 from fs.types import NO_INODE, ROOT_INO, InodeNumber
 from replicator.saves.batches import in_batches

@@ -22,7 +22,6 @@ from fs.checkpoints.kinds import POINTER, kind_of
 from fs.checkpoints.pointers import may_point, mentions
 from fs.errors import CkptfsError
 from fs.metadata.bucket_entries import (
-    MAX_VERSION,
     attr_from_listing,
     attr_from_metadata,
     listed_directory,
@@ -36,6 +35,7 @@ from fs.storage.base import HIDDEN, ObjectInfo, ObjectMissing, ObjectStore, as_d
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.directory.updated_files import LOCK, SUFFIXES, belongs_to_fork, updates_of
 from fs.storage.nested_stores import prefixes_above
+from fs.storage.object_metadata import MAX_VERSION
 from fs.threads import in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
 from replicator.writeback.publisher import Publisher

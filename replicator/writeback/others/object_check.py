@@ -26,7 +26,6 @@ import trio.lowlevel
 
 from fs.checkpoints.kinds import OF_SAVE, POINTER, kind_of
 from fs.checkpoints.names import recognise
-from fs.metadata.bucket_entries import MAX_VERSION
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import (
     ObjectInfo,
@@ -36,6 +35,7 @@ from fs.storage.base import (
     StoreRefused,
     as_directory,
 )
+from fs.storage.object_metadata import MAX_VERSION
 from fs.storage.ownership import has_met_rival, is_shared
 from fs.threads import run_in_thread
 from fs.types import PROVISIONAL, Attr, Source

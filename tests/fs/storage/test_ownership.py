@@ -52,7 +52,7 @@ def test_store_can_be_taken_only_from_a_dead_owner(process: subprocess.Popen[byt
         claimed(store, msgspec.structs.replace(other, process=Process.of(1)))
 
 
-def test_claim_of_another_machine_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claim_of_another_machine_expires() -> None:
     now_ns = time.time_ns()
     mine = Process.of(os.getpid())
     me = Owner("mine", "mount /run/a on one", mine, now_ns)
@@ -61,11 +61,9 @@ def test_claim_of_another_machine_expires(monkeypatch: pytest.MonkeyPatch) -> No
     expired = msgspec.structs.replace(other, renewed_ns=now_ns - int(EXPIRED_S * 1e9) - 1)
     assert not other.may_be_replaced_by(me) and expired.may_be_replaced_by(me)
     assert msgspec.structs.replace(other, released=True).may_be_replaced_by(me)
-    # a machine with the same host name, and the same machine after a restart with an empty arena
+    # a machine with the same host name
     same = msgspec.structs.replace(other, name=me.name)
     assert not same.may_be_replaced_by(me)
-    monkeypatch.setattr("fs.storage.owner._booted_ns", lambda: now_ns + 1)
-    assert same.may_be_replaced_by(me)
     cluster = Owner("c", "cluster c", None, now_ns)
     assert not cluster.may_be_replaced_by(me) and not me.may_be_replaced_by(cluster)
 
@@ -132,7 +130,7 @@ def test_release_keeps_the_claim_of_a_successor() -> None:
     first = claimed(store, Owner("first", "first"))
     claimed(store, Owner("second", "second"), take_over=True)
     trio.run(first.release)
-    with pytest.raises(Owned, match="belongs to second"):
+    with pytest.raises(Owned, match="for second, which owns"):
         claimed(store, Owner("third", "third"))
 
 

@@ -5,25 +5,31 @@
 The decision and the records are the real ones. etcd, the elected node and the network are a model. Time passes in ticks
 of RENEW_S, and only when no running node has a step left; a pause delays a node between any two steps. A fault hits any
 set of nodes at any moment, and ends at any later one. Each reply to a write that decides something can be lost.
+Each decision is taken with each of CLOCKS_S, and must not depend on it.
 """
 
 import functools
 import itertools
+import math
 import sys
+import time
 from collections import deque
 from typing import NamedTuple
 
-from fs.safety_times import EXPIRED_S, RENEW_S, VALID_S
+from fs.safety_times import RENEW_S, TERM_S, VALID_S
 from fs.storage.owner import ClusterAddress, Generation, ListedNode, Owner
+from fs.storage.use_mark import UseMark
 from mount.daemon.bootstrap import decision
 from mount.daemon.bootstrap.decision import NextStep, Sighting, Situation
 
-NOW_NS = 10**18
+CLOCKS_S = 0, 600, -600  # by how much the writer of the record is ahead
 TICK_S = RENEW_S + 0.01
-VALID, OLDEST = round(VALID_S / RENEW_S), round(EXPIRED_S / RENEW_S)
+VALID, OLDEST = round(VALID_S / RENEW_S), math.ceil(TERM_S / RENEW_S)
 HEALING_TICKS = 10
 # A replacement at the same address refuses connections, and so does a machine whose processes have crashed.
 FAULTS = ("replace", "replace elsewhere", "crash", "pause", "cut", "cut from the store too")
+BOOTS = "reboot", "restore"  # the latter from an image that is older than a change of the store
+DELETIONS = "delete the record", "delete the hidden folder"
 MEMBER, SPARE = "member", "spare"
 
 
@@ -45,6 +51,7 @@ class Node(NamedTuple):
     members: tuple[str, ...] = ()  # as it has last seen them
     runs_etcd: bool = True
     is_stale: bool = False  # the store has changed for a whole tick since its copy was cut off
+    boot: str = ""  # one of BOOTS, until the node has compared its disk with the store
     unrenewed: int = 0
     unled: int = 0
     gone: int = 0
@@ -66,6 +73,9 @@ class World(NamedTuple):
     etcds: frozenset[Etcd] = frozenset()
     refusing: frozenset[str] = frozenset()  # replaced nodes whose address a new machine has
     faults: int = 0  # that may still come
+    mark: tuple[str, int] | None = None  # cluster and generation
+    is_used: bool = False
+    images: tuple[Node, ...] = ()
 
     def with_node(self, index, **changes):
         nodes = list(self.nodes)
@@ -77,7 +87,7 @@ class World(NamedTuple):
 
     def with_record(self, record):
         old = self.record
-        is_led = old is None or not record.led or old.generation != record.generation
+        is_led = None in (old, record) or not record.led or old.generation != record.generation
         nodes = tuple(
             one._replace(unrenewed=0, unled=0 if is_led else one.unled, writing=None)
             for one in self.nodes
@@ -130,27 +140,45 @@ def listed_nodes(ids):
 
 
 @functools.cache
-def ask(record, node, answers, quorum):
+def ask(*facts):
     """Returns the real decision, and the record that it writes."""
-    owner = None
+    results = {ask_with_clock(ahead_s, *facts) for ahead_s in CLOCKS_S}
+    assert len(results) == 1, f"a clock decides: {results}"
+    return results.pop()
+
+
+def ask_with_clock(ahead_s, record, mark, is_used, node, answers, quorum):
+    owner, now_ns = None, time.time_ns()
     if record is not None:
-        renewed_ns, led_ns = (NOW_NS - round(ticks * TICK_S * 1e9) for ticks in record[4:])
-        address = ClusterAddress("", record.generation, listed_nodes(record.listed), led_ns)
+        renewed_ns, led_ns = (now_ns + round((ahead_s - t * TICK_S) * 1e9) - 1 for t in record[4:])
+        nodes = listed_nodes(record.listed)
+        address = ClusterAddress("", record.generation, nodes, led_ns, has_mark=True)
         owner = Owner(record.cluster, "", None, renewed_ns, record.released, cluster=address)
+    is_read = node.copy == MEMBER and (node.boot or not (record or quorum))
+    is_current = node.boot != "restore" and not node.is_stale
     now = Situation(
-        owner, NOW_NS, node.id if node.cluster else "", node.cluster, node.generation,
-        bool(node.cluster), True, bool(quorum), lag_of(node), answers, False,
-        node.unrenewed * TICK_S, node.unled * TICK_S, node.gone * TICK_S,
+        owner, mark and UseMark(*mark, position=1), is_used,
+        node.id if node.cluster else "", node.cluster, node.generation,
+        is_mounted=bool(node.cluster), is_auto=True, has_quorum=bool(quorum), lag_s=lag_of(node),
+        may_be_old=bool(node.boot), position=int(is_current) if is_read else None,
+        answers=answers, unrenewed_s=node.unrenewed * TICK_S, unled_s=node.unled * TICK_S,
+        gone_s=node.gone * TICK_S, late_s=max(0, record.led - 1) * TICK_S if record else 0,
     )  # fmt: skip
     step = decision.decide(now)
     if step is NextStep.FOUND:
         number = record.generation.number + 1 if record else 1
-        return step, Record(f"{node.id}/{number}", Generation(number, node.id), (node.id,))
-    own = Owner(node.cluster, "", cluster=ClusterAddress("", node.generation, listed_nodes(quorum)))
+        # each cluster has a new ID, also one from a restored machine
+        cluster = f"{node.id}/{number}" + "+" * (is_used and not record) * (
+            1 + len(mark[0]) if mark else 1
+        )
+        return step, Record(cluster, Generation(number, node.id), (node.id,))
+    listed = quorum or (node.id,) * (node.copy == MEMBER)
+    address = ClusterAddress("", node.generation, listed_nodes(listed), now_ns, has_mark=True)
+    own = Owner(node.cluster, "", None, now_ns, cluster=address)
     if (new := decision.next_record(now, step, own, *listed_nodes([node.id]))) is None:
         return step, None
     listed = tuple(sorted(one.id for one in new.cluster.nodes))
-    led = 0 if new.cluster.led_ns == NOW_NS else record.led
+    led = 0 if new.cluster.led_ns == now_ns else record.led
     return step, Record(new.id, new.cluster.generation, listed, new.released, 0, led)
 
 
@@ -176,14 +204,35 @@ def steps_of(world, index, quorums):
         and one != node
         and reaches(node, one)
     ]
-    answers = tuple(Sighting(one.generation, lag_of(one)) for one in listed)
+    answers = tuple(Sighting(one.generation, None if one.boot else lag_of(one)) for one in listed)
     quorum = tuple(
         sorted(one.id for one in quorums.get(node.id, ()) if one.copy and not one.is_stale)
     )
-    step, new = ask(record, node, answers, quorum)
-    if step is NextStep.STAY and quorum and node.copy != MEMBER:
+    step, new = ask(record, world.mark, world.is_used, node, answers, quorum)
+    if step is NextStep.DISCARD:
+        is_old = (
+            node.boot == "restore"
+            or node.is_stale
+            or (record and record.generation != node.generation)
+        )
+        assert is_old or world.mark != (node.cluster, node.generation.number), (
+            "a current database is deleted"
+        )
+        yield step.name, world.with_node(index, copy="", boot="", runs_etcd=True, is_stale=False)
+        return
+    if node.boot and step not in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
+        assert not (node.copy and node.boot == "restore"), "an old database is believed"
+        yield (
+            "believes its disk",
+            world.with_node(index, boot="", runs_etcd=step is not NextStep.STAND_BY),
+        )
+        return
+    if step in (NextStep.STAY, NextStep.CLAIM) and quorum and node.copy != MEMBER:
         return  # only members look
     if node.cluster and step in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
+        assert record or world.mark != (node.cluster, node.generation.number), (
+            "it has left its cluster"
+        )
         yield "loses the store", world.with_node(index, **Node(node.id, node.trouble)._asdict())
     elif step is NextStep.JOIN:
         if contact := next((one for one in listed if one.id in quorums), None):
@@ -211,7 +260,9 @@ def listed_copies(world):
     record = world.record
     listed = (one for one in world.nodes if record and one.id in record.listed and not one.trouble)
     return [
-        one for one in listed if one.copy and one.cluster == record.cluster and one.unled >= OLDEST
+        one
+        for one in listed
+        if one.copy and not one.boot and one.cluster == record.cluster and one.unled >= OLDEST
     ]
 
 
@@ -231,6 +282,8 @@ def go_on(world, index):
     node, record = world.nodes[index], world.record
     generation = record.generation
     if node.generation.number != generation.number:
+        if node.is_stale and world.mark is None:  # it compares its copy with the objects
+            return world.with_node(index, generation=generation, copy="", is_stale=False)
         assert not node.is_stale, "an outdated copy has taken over"
         return world.with_node(
             index, generation=generation, copy=MEMBER, members=(node.id,), runs_etcd=False
@@ -253,7 +306,7 @@ def repair(world, etcd, nodes):
         if one.id in live:
             copy = MEMBER if one.id in members else SPARE
             world = world.with_node(
-                index, copy=copy, members=members, is_stale=False, unled=0, gone=0
+                index, copy=copy, members=members, is_stale=False, boot="", unled=0, gone=0
             )
     return world.with_etcd(etcd, etcd._replace(members=members))
 
@@ -267,8 +320,12 @@ def work(world):
     for etcd in sorted(world.etcds, key=repr) if len(world.etcds) > 1 else world.etcds:
         if nodes := with_quorum(world, etcd):
             found.append(("members change", repair(world, etcd, nodes)))
-            if world.record[:2] == etcd[:2] and etcd.valid < VALID and has_store(nodes[0]):
+            is_owner = world.record and world.record[:2] == etcd[:2]
+            if is_owner and etcd.valid < VALID and has_store(nodes[0]):
                 renewed = world.with_record(world.record._replace(renewed=0, led=0))
+                if not etcd.valid:  # a term begins
+                    mark = etcd.cluster, etcd.generation.number
+                    renewed = renewed._replace(mark=mark, is_used=True)
                 found.append(
                     ("elected node renews", renewed.with_etcd(etcd, etcd._replace(valid=VALID)))
                 )
@@ -315,9 +372,17 @@ def tick(world):
 
 
 def hit(world, fault, indices):
+    if fault in DELETIONS:
+        world = world.with_record(None)._replace(mark=world.mark if fault == DELETIONS[0] else None)
     for index in indices:
         node = world.nodes[index]
-        if fault.startswith("replace"):
+        if fault in BOOTS:
+            disk = world.images[index] if fault == "restore" else node
+            copy = disk.copy if disk.copy == MEMBER else ""
+            boot = (node.boot or fault) if fault == "reboot" else fault
+            booted = Node(disk.id, "crash", *disk[2:4], copy, disk.members, not copy, disk.is_stale)
+            world = world.with_node(index, **booted._replace(boot=disk.cluster and boot)._asdict())
+        elif fault.startswith("replace"):
             world = world._replace(
                 refusing=world.refusing | {node.id} if fault == "replace" else world.refusing
             )
@@ -345,15 +410,29 @@ def successors(world):
         found.append((f"the {trouble} ends", mend(world, trouble)))
     healthy = [index for index, one in enumerate(world.nodes) if not one.trouble]
     for count in range(1, len(healthy) + 1) if world.faults else ():
-        for fault, indices in itertools.product(FAULTS, itertools.combinations(healthy, count)):
+        for fault, indices in itertools.product(
+            FAULTS + BOOTS[: 1 + bool(world.images)], itertools.combinations(healthy, count)
+        ):
             found.append((f"{fault}: {indices}", hit(world, fault, indices)))
+    if world.faults and world.record is not None:
+        # Without the folder, nothing tells a returning node that its generation is over.
+        is_current = all(one[2:4] == world.record[:2] for one in world.nodes if one.cluster)
+        found += ((fault, hit(world, fault, ())) for fault in DELETIONS[: 1 + is_current])
     return found
 
 
 def check(world):
-    for etcd in world.etcds:
-        if etcd.valid and with_quorum(world, etcd):
-            assert world.record[:2] == etcd[:2], "an etcd that has lost the store can change it"
+    writers = {etcd[:2] for etcd in world.etcds if etcd.valid and with_quorum(world, etcd)}
+    for cluster, generation in writers:
+        # an old node may have written a deleted record again
+        is_owner = world.record is None or (
+            world.record.cluster == cluster
+            and (
+                world.record.generation == generation
+                or generation.outdates(world.record.generation)
+            )
+        )
+        assert is_owner and len(writers) == 1, "an etcd that has lost the store can change it"
 
 
 def is_whole(world):
@@ -382,7 +461,7 @@ def running(faults):
     world = fresh(faults)
     while steps := work(world):
         world = next(new for text, new in steps if "without a reply" not in text)
-    return world
+    return world._replace(images=world.nodes)
 
 
 def checked_successors(world):

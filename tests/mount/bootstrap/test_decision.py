@@ -6,7 +6,7 @@ import random
 import msgspec
 import pytest
 
-from fs.safety_times import EXPIRED_S, SILENT_S, WATCH_S
+from fs.safety_times import RENEW_S, TERM_S, VALID_S, WATCH_S, term_of
 from fs.storage.base import OWNER_KEY
 from fs.storage.owner import (
     ClusterAddress,
@@ -18,6 +18,7 @@ from fs.storage.owner import (
     read_owner,
 )
 from fs.storage.ownership import Ownership
+from fs.storage.use_mark import UseMark
 from mount.daemon.bootstrap import decision
 from mount.daemon.bootstrap.decision import NextStep, Sighting, Situation, decide
 from tests.mount.bootstrap import interleavings as model
@@ -33,6 +34,10 @@ def record(age_s=0.0, *, ids="abc", generation=FIRST, **changes):
     return msgspec.structs.replace(Owner("x", "cluster", None, at_ns, cluster=address), **changes)
 
 
+def member(owner, node_id, cluster_id, **facts):
+    return Situation(owner, node_id=node_id, cluster_id=cluster_id, generation=FIRST, **facts)
+
+
 def steps_in(states):
     return {text.partition(": ")[2] for text, _ in filter(None, states.values())}
 
@@ -44,7 +49,15 @@ def test_nodes_that_start_at_once_become_one_cluster():
 
 def test_every_order_of_steps_heals_after_any_fault():
     states = model.explore(model.running(1))
-    assert {"TAKE_OVER, without a reply", "FOLLOW", "STAND_BY"} <= steps_in(states)
+    steps = {
+        "TAKE_OVER, without a reply",
+        "FOLLOW",
+        "STAND_BY",
+        "CLAIM",
+        "DISCARD",
+        "believes its disk",
+    }
+    assert steps <= steps_in(states)
 
 
 @pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.long)])
@@ -56,11 +69,29 @@ def test_random_orders_heal_after_several_faults(count):
     assert {"TAKE_OVER", "FOUND", "loses the store"} <= steps
 
 
-def test_the_exploration_notices_a_takeover_that_is_too_early(monkeypatch):
-    monkeypatch.setattr(decision, "VALID_S", decision.RENEW_S)
+def trusting_the_clock(now, record, decide=decision._decide_beside_other_owner):
+    return decide(now._replace(unrenewed_s=max(now.unrenewed_s, record.age_s())), record)
+
+
+@pytest.mark.parametrize(
+    ("name", "mistake", "finding"),
+    [
+        ("WATCH_S", TERM_S - RENEW_S, "has lost the store can change it"),
+        ("_decide_beside_other_owner", trusting_the_clock, "a clock decides"),
+        ("_has_old_database", lambda now: False, "an old database is believed"),
+        (
+            "_has_old_database",
+            lambda now: now.position is not None,
+            "a current database is deleted",
+        ),
+        ("_was_last_owner", lambda now: False, "has lost the store|left its cluster"),
+    ],
+)
+def test_the_exploration_notices_a_mistake(monkeypatch, name, mistake, finding):
+    monkeypatch.setattr(decision, name, mistake)
     model.ask.cache_clear()
     try:
-        with pytest.raises(AssertionError, match="has lost the store can change it"):
+        with pytest.raises(AssertionError, match=finding):
             model.explore(model.running(1))
     finally:
         model.ask.cache_clear()
@@ -85,18 +116,20 @@ def test_a_fault_of_one_period_changes_no_generation(fault):
     ("facts", "step"),
     [
         ({"record": None}, NextStep.FOUND),
-        ({"record": None, "is_damaged": True}, NextStep.WAIT),
-        ({"record": None, "is_damaged": True, "unrenewed_s": SILENT_S}, NextStep.FOUND),
-        ({"record": None, "cluster_id": "x"}, NextStep.CLAIM),
+        ({"record": None, "is_used": True, "unrenewed_s": VALID_S}, NextStep.WAIT),
+        ({"record": None, "is_used": True, "unrenewed_s": TERM_S}, NextStep.FOUND),
+        ({"record": None, "cluster_id": "x", "has_quorum": True}, NextStep.CLAIM),
+        ({"record": None, "cluster_id": "x", "may_be_old": True}, NextStep.FOUND),  # emptied
+        (
+            {"record": None, "cluster_id": "x", "mark": UseMark("y", 1, 1), "is_used": True},
+            NextStep.WAIT,
+        ),
         ({"record": record(released=True)}, NextStep.FOUND),
-        ({"record": record(EXPIRED_S)}, NextStep.WAIT),  # the store may just have returned
-        ({"record": record(EXPIRED_S), "unrenewed_s": WATCH_S}, NextStep.FOUND),
+        ({"record": record(1e6), "unrenewed_s": VALID_S}, NextStep.WAIT),
+        ({"record": record(-1e9), "unrenewed_s": TERM_S}, NextStep.FOUND),
+        ({"record": record(term_s=term_of(60)), "unrenewed_s": TERM_S}, NextStep.WAIT),
         (
-            {"record": record(-1e6), "unrenewed_s": EXPIRED_S},
-            NextStep.FOUND,
-        ),  # a clock is far ahead
-        (
-            {"record": record(EXPIRED_S), "unrenewed_s": 1e6, "answers": (Sighting(FIRST),)},
+            {"record": record(), "unrenewed_s": 1e6, "answers": (Sighting(FIRST),)},
             NextStep.JOIN,
         ),
         ({"record": record(released=True, cluster=None), "cluster_id": "y"}, NextStep.CLAIM),
@@ -104,13 +137,39 @@ def test_a_fault_of_one_period_changes_no_generation(fault):
     ],
 )
 def test_a_starting_node_decides_by_the_record(facts, step):
-    assert decide(Situation(now_ns=NOW_NS, **facts)) is step
+    assert decide(Situation(**facts)) is step
+
+
+@pytest.mark.parametrize("lease_s", [2, 10, 30, 600])
+def test_a_takeover_outwaits_the_lease_in_force(lease_s):
+    """Until its lease has ended, a quorum that lives on elsewhere has no reason to take a node off the list."""
+    now = member(record(), "b", "x", lease_s=lease_s, lag_s=0.0)
+    assert decide(now._replace(unled_s=2 * lease_s, gone_s=2 * lease_s)) is NextStep.STAY
+    assert decide(now._replace(unled_s=2 * lease_s + 5, gone_s=1e6)) is NextStep.TAKE_OVER
+    assert decide(now._replace(unled_s=2 * lease_s + RENEW_S)) is NextStep.STAY
+    assert decide(now._replace(unled_s=term_of(lease_s))) is NextStep.TAKE_OVER
+
+
+@pytest.mark.parametrize(
+    ("mark", "has_mark", "step"),
+    [
+        (UseMark("x", 1, 7), True, NextStep.STAY),
+        (UseMark("x", 0, 99), True, NextStep.STAY),  # of the generation before
+        (UseMark("x", 1, 8), True, NextStep.DISCARD),
+        (UseMark("x", 2, 1), True, NextStep.DISCARD),
+        (None, True, NextStep.DISCARD),
+        (None, False, NextStep.STAY),  # of 0.9.0
+    ],
+)
+def test_a_booted_member_compares_its_log_with_the_mark(mark, has_mark, step):
+    owner = record(cluster=msgspec.structs.replace(record().cluster, has_mark=has_mark))
+    assert decide(member(owner, "a", "x", mark=mark, may_be_old=True, position=7)) is step
 
 
 @pytest.mark.parametrize("is_auto", [False, True])
 def test_only_auto_gives_up_a_released_cluster(is_auto):
     """With tokens, a new cluster would need a person."""
-    now = Situation(record(released=True, cluster=None), NOW_NS, "d", "y", FIRST, is_auto=is_auto)
+    now = member(record(released=True, cluster=None), "d", "y", is_auto=is_auto)
     assert decide(now) is (NextStep.FOUND if is_auto else NextStep.CLAIM)
     now = now._replace(record=record(released=True), cluster_id="x", unled_s=WATCH_S)
     assert decide(now) is (NextStep.DISSOLVE if is_auto else NextStep.STAY)
@@ -122,7 +181,7 @@ def test_only_auto_gives_up_a_released_cluster(is_auto):
 
 
 def test_no_node_takes_over_beside_release_0_8():
-    survivor = Situation(None, NOW_NS, "b", "x", FIRST, lag_s=0.0, unled_s=1e6, gone_s=1e6)
+    survivor = member(None, "b", "x", lag_s=0.0, unled_s=1e6, gone_s=1e6)
     assert decide(survivor._replace(record=record())) is NextStep.TAKE_OVER
     for old in (record(cluster=None), record(ids=["", "b"])):
         assert decide(survivor._replace(record=old)) is NextStep.STAY
@@ -156,9 +215,7 @@ def test_a_changed_record_is_damaged_or_gets_a_decision():
         if (
             found := decode_owner(data[:start] + rng.choice(values).encode() + data[end:])
         ) is not None:
-            now = Situation(
-                found, NOW_NS, "b", rng.choice(["", "x"]), FIRST, lag_s=0.0, unled_s=1e3
-            )
+            now = member(found, "b", rng.choice(["", "x"]), lag_s=0.0, unled_s=1e3)
             if (step := decide(now)) not in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
                 decision.next_record(now, step, record(), ListedNode("b", "::1", 1))
             assert all(

@@ -84,7 +84,6 @@ def test_a_copy_of_a_store_gets_a_cluster_of_its_own(site):  # noqa: F811
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="an empty directory looks like an emptied store")
 def test_a_node_does_not_claim_the_empty_mountpoint_of_its_store(site):  # noqa: F811
     (a,) = site.start("a")
     save(a, "old", "text")
@@ -95,7 +94,6 @@ def test_a_node_does_not_claim_the_empty_mountpoint_of_its_store(site):  # noqa:
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="a missing record looks like a free store")
 def test_a_new_node_joins_a_cluster_whose_store_was_emptied(site, monkeypatch):  # noqa: F811
     renewals = "fs.storage.ownership.RENEW_S mount.daemon.bootstrap.healing.RENEW_S"
     monkeypatch.setenv(STOPPED_TIMERS, renewals)  # either would write the record again
@@ -107,9 +105,6 @@ def test_a_new_node_joins_a_cluster_whose_store_was_emptied(site, monkeypatch): 
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    strict=True, reason="the last node releases the store in spite of pending uploads"
-)
 def test_a_pending_upload_keeps_the_claim_after_an_unmount(site):  # noqa: F811
     (config := site.store.with_name("rules.toml")).write_text(
         '[[rules]]\npath = "*"\npersist = "every 1h"\n'

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from fs.safety_times import EXPIRED_S, OVERDUE_S
+from fs.safety_times import OVERDUE_S, TERM_S
 from fs.storage import ownership
 from fs.storage.base import StoreRefused
 from fs.storage.boards import board_in_store
@@ -57,8 +57,8 @@ def test_all_nodes_plan_the_same_start_with_distinct_names():
         ("REFUSED SILENT", "7", 0),
         ("REFUSED SILENT SILENT", "7", OVERDUE_S),
         ("SILENT", "7", OVERDUE_S),
-        ("REFUSED REFUSED ANSWERED", "7", EXPIRED_S),
-        ("REFUSED", "8", EXPIRED_S),  # in another network, that is another machine
+        ("REFUSED REFUSED ANSWERED", "7", TERM_S),
+        ("REFUSED", "8", TERM_S),  # in another network, that is another machine
     ],
 )
 def test_claim_ends_early_only_on_proof(tmp_path, monkeypatch, ports, job, limit_s):

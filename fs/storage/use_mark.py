@@ -1,0 +1,86 @@
+"""The signs by which a store shows that a cluster has used it, apart from its owner record.
+
+Invariants:
+- Only the elected node writes the mark, and it stays when the cluster unmounts.
+- A directory also has an extended attribute until the claim is released, which outlasts the deletion of all its files.
+"""
+
+import contextlib
+import os
+
+import msgspec
+
+from fs.storage.base import (
+    OWNER_BYTES,
+    OWNER_KEY,
+    ObjectArchived,
+    ObjectMissing,
+    ObjectStore,
+    as_directory,
+)
+from fs.storage.object_metadata import MAX_VERSION, parse_metadata
+from fs.storage.owner import UNDECODABLE
+
+MARK_KEY = f"{OWNER_KEY}-mark"
+CLAIMED = "user.ckptfs.claimed"
+SAMPLED_OBJECTS = 3
+
+
+class UseMark(msgspec.Struct, frozen=True):
+    """The cluster that has last changed a store. *position*: an index in the log of that *generation* of its etcd.
+
+    A member's database whose log ends before the position lacks changes of the store.
+    """
+
+    cluster_id: str
+    generation: int
+    position: int
+
+
+def read_mark(store: ObjectStore) -> UseMark | None:
+    """Raises StoreError."""
+    with contextlib.suppress(ObjectMissing, ObjectArchived, *UNDECODABLE):
+        return msgspec.json.decode(store.read(MARK_KEY, OWNER_BYTES)[0], type=UseMark)
+    return None
+
+
+def write_mark(store: ObjectStore, mark: UseMark) -> None:
+    """Raises StoreError."""
+    store.put(MARK_KEY, msgspec.json.encode(mark), {})
+    if root := _root_of(store):
+        with contextlib.suppress(OSError):  # it is set, or the filesystem has no such attributes
+            os.setxattr(root, CLAIMED, b"", os.XATTR_CREATE)
+
+
+def note_release(store: ObjectStore) -> None:
+    if root := _root_of(store):
+        with contextlib.suppress(OSError):
+            os.removexattr(root, CLAIMED)
+
+
+def is_marked(store: ObjectStore) -> bool:
+    """Returns whether a cluster has marked the store. Raises StoreError."""
+    if root := _root_of(store):
+        with contextlib.suppress(OSError):
+            os.getxattr(root, CLAIMED)
+            return True
+    return read_mark(store) is not None
+
+
+def shows_cluster(store: ObjectStore) -> bool:
+    """Like `is_marked`, but in a bucket the objects of a cluster count too. Raises StoreError."""
+    if is_marked(store):
+        return True
+    objects = [] if as_directory(store) else store.list("", deep=True).objects
+    files = [one for one in objects if not one.key.endswith("/")]
+    for file in sorted(files, key=lambda one: one.modified_ns)[-SAMPLED_OBJECTS:]:
+        with contextlib.suppress(ObjectMissing):
+            info = store.head(file.key)
+            if (parse_metadata(info.meta, info.size).version or 0) >= MAX_VERSION:
+                return True
+    return False
+
+
+def _root_of(store: ObjectStore) -> str:
+    """Returns the path of a directory store; "" for a bucket."""
+    return store.describe().removeprefix("file://") if as_directory(store) else ""

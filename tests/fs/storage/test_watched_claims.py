@@ -1,0 +1,122 @@
+"""A mount or a job takes a store only after it has watched the owner's silence, whatever the clocks say."""
+
+import os
+import shutil
+import time
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import trio
+
+from fs.errors import CkptfsError
+from fs.safety_times import CLAIM_S, JOB_RENEW_S, RENEW_S, TERM_S, VALID_S, WATCH_S, term_of
+from fs.storage import ownership
+from fs.storage.base import HIDDEN, OWNER_KEY
+from fs.storage.boards import board_in_store
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.object_metadata import MAX_VERSION
+from fs.storage.owner import Owned, Owner, OwnerUnknown, read_owner
+from fs.storage.ownership import Ownership
+from fs.storage.use_mark import UseMark, write_mark
+from mount.run.claiming import claim as claims
+from mount.run.scheduler.step import find_step
+from mount.system.run_dir import RunDir
+from tests.support.nodes.memory_store import MemoryStore
+
+CLOCKS_S = 0, 600, -600
+
+
+class Site:
+    """A store on a virtual clock, whose owner renews its record every *period_s*."""
+
+    def __init__(self, monkeypatch, tmp_path):
+        self.store, self.now_s, self.period_s = MemoryStore(), 0.0, 0.0
+        self._run = RunDir("job", tmp_path)
+        clock = SimpleNamespace(monotonic=lambda: self.now_s, time_ns=time.time_ns)
+        for module in (ownership, claims):
+            monkeypatch.setattr(module, "time", clock)
+        monkeypatch.setattr(claims, "pause_start", self.sleep)
+        monkeypatch.setattr(claims.Stopwatch, "look", lambda _: self.now_s)
+
+    def own(self, ahead_s, term_s=TERM_S):
+        self._owner = ahead_s, term_s
+        renewed_ns = time.time_ns() + int(ahead_s * 1e9)
+        record = Owner("old", "old", renewed_ns=renewed_ns, term_s=term_s)
+        self.store.put(OWNER_KEY, msgspec.json.encode(record), {})
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+        if self.period_s and not self.now_s % self.period_s:
+            self.own(*self._owner)
+
+    def mount(self):
+        """Returns when a new mount has got the store."""
+        claim = Ownership(self.store, Owner.of_mount("new", "/run/new", os.getpid()))
+        while self.now_s < 10 * CLAIM_S:
+            try:
+                claim.claim()
+                return self.now_s
+            except OwnerUnknown:
+                self.sleep(1)
+        raise AssertionError("it waits for ever")
+
+    def job(self):
+        step, board = find_step({}, "a"), board_in_store(self.store, "")
+        claims.JobClaim(step, self._run, self.store, board).await_predecessor([], "", {})
+        return self.now_s
+
+
+@pytest.fixture
+def site(monkeypatch, tmp_path):
+    return Site(monkeypatch, tmp_path)
+
+
+@pytest.mark.parametrize("ahead_s", CLOCKS_S)
+@pytest.mark.parametrize("start", [Site.mount, Site.job])
+@pytest.mark.parametrize(("period_s", "term_s"), [(RENEW_S, TERM_S), (JOB_RENEW_S, WATCH_S)])
+def test_no_clock_takes_the_store_of_a_live_owner(site, ahead_s, start, period_s, term_s):
+    site.own(ahead_s, term_s)
+    site.period_s = period_s
+    with pytest.raises(CkptfsError, match="belongs to old"):
+        start(site)
+    assert (read_owner(site.store).id, read_owner(site.store).released) == ("old", False)
+
+
+@pytest.mark.parametrize("ahead_s", CLOCKS_S)
+@pytest.mark.parametrize("start", [Site.mount, Site.job])
+def test_no_clock_delays_the_successor_of_a_dead_mount(site, ahead_s, start):
+    site.own(ahead_s)
+    assert start(site) == TERM_S > VALID_S
+
+
+def test_the_term_follows_the_lease_of_the_owner(site):
+    site.own(0, term_of(120))
+    assert site.mount() > 2 * 120 + RENEW_S
+
+
+@pytest.mark.parametrize("start", [Site.mount, Site.job])
+@pytest.mark.parametrize("is_used", [False, True])
+def test_only_a_used_store_without_a_record_is_watched(site, start, is_used):
+    site.store.put("run/step_1.pt", b"of a single mount", {"ckptfs-generation": "7"})
+    if is_used:
+        write_mark(site.store, UseMark("old", 1, 1))
+    assert start(site) == TERM_S * is_used
+
+
+def test_the_objects_of_a_cluster_show_its_use(site):
+    site.store.put("run/step_1.pt", b"", {"ckptfs-generation": str(MAX_VERSION)})
+    site.period_s, site._owner = RENEW_S, (0, TERM_S)
+    with pytest.raises(Owned, match="belongs to old"):
+        site.mount()
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_an_emptied_directory_is_free_only_after_a_release(site, tmp_path, is_released):
+    site.store = DirectoryStore(str(tmp_path))
+    (claim := Ownership(site.store, Owner("old", "cluster"))).claim()
+    write_mark(site.store, UseMark("old", 1, 1))
+    if is_released:
+        trio.run(claim.release)
+    shutil.rmtree(tmp_path / HIDDEN)
+    assert site.mount() == (0 if is_released else TERM_S)
