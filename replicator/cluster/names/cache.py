@@ -204,6 +204,17 @@ class RecordCache:
         rows = self._db.execute(query, (after_ino, limit))
         return {ino: (parent, name) for ino, parent, name in rows}
 
+    def cached_files(
+        self, after_ino: InodeNumber, limit: int, size: int
+    ) -> dict[InodeNumber, Place]:
+        """Returns the next files above a *size* whose contents this node has."""
+        query = (
+            "SELECT r.ino,key FROM record r JOIN inode i USING(ino)"
+            " WHERE r.ino>? AND key>=? AND i.cached AND i.size>? ORDER BY r.ino LIMIT ?"
+        )
+        rows = self._db.execute(query, (after_ino, b"name/", size, limit))
+        return {ino: place_of(key) for ino, key in rows}
+
     def forget_removed_directories(self) -> None:
         """Forgets directories that other nodes have removed.
 

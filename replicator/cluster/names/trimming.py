@@ -15,6 +15,7 @@ from typing import Protocol
 import trio
 
 from fs.errors import FsError
+from fs.posix.orphans import LINGERING_BYTES
 from fs.types import NO_INODE, InodeNumber
 from replicator.cluster.etcd import EtcdError, below
 from replicator.cluster.names.cache import CachedRow
@@ -29,7 +30,7 @@ TRIM_S = 60.0
 MAX_NAMES = 100_000  # besides those of files that are stored here
 MAX_DELETED = 1000  # if etcd loses data, a node that does not follow all names repeats these
 ROWS_AT_ONCE = 200
-DIRECTORIES_CHECKED = 100  # in each period
+NAMES_CHECKED = 100  # in each period: of directories, and of cached files
 _KEYS = b"name/", below(b"where/")[1]
 
 
@@ -41,6 +42,10 @@ class Follower(Protocol):
 
     @property
     def needs_all_names(self) -> bool: ...
+
+
+def _next_start(page: Collection[InodeNumber]) -> InodeNumber:
+    return max(page) if len(page) == NAMES_CHECKED else NO_INODE
 
 
 class Trimmer:
@@ -60,7 +65,7 @@ class Trimmer:
         self._transactions = transactions
         self._follower = follower
         self._earlier_updates = 0  # of the cache, one period ago
-        self._checked = NO_INODE
+        self._checked = NO_INODE, NO_INODE
 
     async def run(self) -> None:
         """Trims from time to time, until cancelled."""
@@ -68,11 +73,11 @@ class Trimmer:
             await trio.sleep(TRIM_S)
             try:
                 await self.trim()
-                await self._check_directories()
+                await self._check_names()
             except FsError as error:
                 log.warning("cannot forget names that are not needed: %s", error)
             except EtcdError as error:
-                log.debug("cannot check for removed directories: %s", error)
+                log.debug("cannot check for removed names: %s", error)
 
     async def trim(self) -> None:
         """Drops all rows that are not needed. Raises FsError."""
@@ -143,14 +148,15 @@ class Trimmer:
             index.delete_inodes([node])
         return True
 
-    async def _check_directories(self) -> None:
-        """Reads some directories again, because nothing else may show their removal. Raises EtcdError, FsError."""
+    async def _check_names(self) -> None:
+        """Reads some names again, because nothing else may show their removal. Raises EtcdError, FsError."""
         if self._follower.needs_all_names:
             return
-        found = self._cache.named_directories(self._checked, DIRECTORIES_CHECKED)
-        self._checked = max(found) if len(found) == DIRECTORIES_CHECKED else NO_INODE
-        if found:
-            self._inodes.learn(await self._transactions.read(map(name_key, found.values())))
+        directories = self._cache.named_directories(self._checked[0], NAMES_CHECKED)
+        files = self._cache.cached_files(self._checked[1], NAMES_CHECKED, LINGERING_BYTES)
+        self._checked = _next_start(directories), _next_start(files)
+        for places in filter(None, (directories, files)):
+            self._inodes.learn(await self._transactions.read(map(name_key, places.values())))
 
     async def _forget_checksums(self) -> None:
         """Forgets the checksums of deleted files that are neither held nor in the object store."""
