@@ -274,6 +274,7 @@ class Namespace:
         if old is not None and flags & RENAME_NOREPLACE:
             raise exists()
         if old is not None and old.ino == moved.ino:
+            view.put(name_key(source), moved)  # so that etcd checks that this is still so
             return None  # two names of one inode: POSIX keeps both
         if moved.is_dir and source[0] != place[0]:
             self.require_outside(view, place[0], moved.ino)

@@ -98,6 +98,9 @@ class Restorer:
     async def _compare(self, client: Etcd) -> tuple[HistoryRecord, Kv] | None:
         """Returns etcd's history if data may be lost. If not, trusts etcd and returns None."""
         seen = max(self._cache.seen_revision(), self._etcd.seen_revision)
+        has_changes = await self._metadata.transactions.has_last_change(client)
+        has_witness = await self._witness.is_intact(client, self._cache.history())
+        # last, because another generation of etcd may have given the answers above
         kv, revision = await client.get(HISTORY_KEY)
         history = HistoryRecord("")
         if kv.value is not None:
@@ -105,8 +108,6 @@ class Restorer:
         is_same = (
             history.done and self._cache.history() in (None, history.name) and revision >= seen
         )
-        has_changes = await self._metadata.transactions.has_last_change(client)
-        has_witness = await self._witness.is_intact(client, self._cache.history())
         if not is_same or not has_changes or not has_witness or self._etcd.went_back:
             return history, kv
         self._cache.set_history(history.name)
@@ -153,6 +154,10 @@ class Restorer:
             raise
         finally:
             self._is_checking = False
+        # A later generation may have begun since the comparison.
+        if not await self.is_intact():
+            self._etcd.distrust()
+            raise Unavailable("etcd was restored again")
 
     async def _knows_more(self, client: Etcd, history: HistoryRecord) -> bool:
         """Returns whether this node has read lost keys that are newer than the restored ones."""
