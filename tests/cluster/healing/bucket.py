@@ -30,6 +30,9 @@ class Bucket:
     def owner(self) -> dict[str, Any]:
         return json.loads(self.read(".ckptfs-tier/owner") or "{}")
 
+    def delete_owner(self) -> None:
+        self._rgw.owner.delete_object(Bucket=self._name, Key=f"{PREFIX}/.ckptfs-tier/owner")
+
     def generation(self) -> Generation:
         owner = self.owner()
         return Generation(owner["id"], owner["cluster"]["generation"]["number"])

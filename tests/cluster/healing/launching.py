@@ -12,11 +12,21 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.cluster.healing.machine import CLOCK_FILE
 from tests.support.harness import DROP_OTHER_MOUNTS, REPO_ROOT
 from tests.upgrade.installing import code_of, copy_checkout
 
 LOGS = REPO_ROOT / "build/healing"
 SHORT_TIMES = {"RENEW_S": 5.0, "CLOCK_SKEW_S": 5.0, "LEASE_S": 3.0, "JOB_RENEW_S": 2.0}
+# Linux has one time of day for all namespaces. So each process of ckptfs adds the error of its machine's clock.
+WRONG_CLOCK = f"""
+import os, time
+if os.path.exists("{CLOCK_FILE}"):
+    with open("{CLOCK_FILE}") as file:
+        ahead_ns, real_ns = int(file.read()) * 10**9, time.time_ns
+    time.time_ns = lambda: real_ns() + ahead_ns
+    time.time = lambda: time.time_ns() / 1e9
+"""
 ISOLATED = (
     *("setpriv", "--pdeathsig", "KILL"),
     *("unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"),
@@ -46,6 +56,8 @@ def launch(package: str, arguments: list[str], options: argparse.Namespace) -> i
             shutil.copytree(code_of(options.commit), code, dirs_exist_ok=True)
         else:
             copy_checkout(Path(code))
+        with Path(code, "fs/__init__.py").open("a") as first_module:
+            first_module.write(WRONG_CLOCK)
         if not options.defaults:
             _shorten(Path(code, "fs/safety_times.py"))
         status = subprocess.call(

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from tests.cluster.healing import network, unit
 from tests.support.waiting import DEADLINE_S, wait_until
 
-MOUNTPOINT = "/run/mnt/ckpt"
+MOUNTPOINT, CLOCK_FILE = "/run/mnt/ckpt", "/run/clock_ahead_s"
 # The mountpoint is read-only, as the real unit makes it immutable. The script waits for the network.
 BOOT = f"""
 hostname "$1"
@@ -21,12 +21,13 @@ mount --bind "$2" /var/lib
 mount -t tmpfs -o mode=755 ram /run
 mount -t tmpfs ram /dev/shm
 echo "$3" > /run/boot_id
+echo "$4" > {CLOCK_FILE}
 mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 mkdir /run/mnt
 mount -t tmpfs -o mode=755 root /run/mnt
 mkdir {MOUNTPOINT}
 mount -o remount,ro /run/mnt
-shift 3
+shift 4
 read -r _
 exec "$@" < /dev/null
 """
@@ -39,6 +40,7 @@ class Identity(NamedTuple):
     name: str
     address: str
     disk: Path
+    ahead_s: int = 0  # of its clock; see launching.py
 
 
 class Machine:
@@ -49,6 +51,7 @@ class Machine:
         self.is_on = True
         self._stopped: set[int] = set()
         boot = "sh", "-ec", BOOT, "sh", identity.name, str(identity.disk), str(uuid.uuid4())
+        boot += (str(identity.ahead_s),)
         with log.open("ab") as output:
             self._holder = subprocess.Popen(
                 ["unshare", *NAMESPACES, *boot, sys.executable, "-IS", unit.__file__, *command],

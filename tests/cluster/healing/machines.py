@@ -40,11 +40,32 @@ class Machines:
     def reboot(self, place: int) -> None:
         self._boot(place, self[place].identity)
 
-    def replace(self, place: int, *, keeps_name: bool, keeps_address: bool) -> None:
+    def take_image(self, place: int, *, keeps_older: bool) -> None:
+        """Copies the disk of a machine at one moment, unless it *keeps_older* and has an image."""
+        machine, image = self[place], self[place].identity.disk.with_suffix(".image")
+        if not (keeps_older and image.exists()):
+            shutil.rmtree(image, ignore_errors=True)
+            machine.pause()
+            subprocess.run(
+                ["cp", "-a", "--sparse=always", machine.identity.disk, image], check=True
+            )
+            machine.resume()
+
+    def restore(self, place: int) -> None:
+        disk = self[place].identity.disk
+        shutil.rmtree(disk)
+        subprocess.run(["cp", "-a", disk.with_suffix(".image"), disk], check=True)
+        self.reboot(place)
+
+    def replace(
+        self, place: int, *, keeps_name: bool, keeps_address: bool, ahead_s: int = 0
+    ) -> None:
         old, new = self[place].identity, self._new_identity()
         shutil.rmtree(old.disk)
+        shutil.rmtree(old.disk.with_suffix(".image"), ignore_errors=True)
         name = old.name if keeps_name else new.name
-        self._boot(place, Identity(name, old.address if keeps_address else new.address, new.disk))
+        address = old.address if keeps_address else new.address
+        self._boot(place, Identity(name, address, new.disk, ahead_s))
 
     def cut(self, places: Collection[int], *, together: bool, from_store: bool) -> None:
         """Cuts machines off from the others. *together*: they still reach each other."""

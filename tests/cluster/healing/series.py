@@ -46,6 +46,7 @@ def _await_healing(site: TrainingSite, before: Generation | None) -> Generation:
     resumed = oracle.await_training(site)
     oracle.check_bucket(site)
     site.check_logs()
+    site.wait(site.bucket.owner, "the owner record")
     now = site.bucket.generation()
     log.info(
         "    generation %d, %s id; mounts after %.0f s, one filesystem after %.0f s; "
