@@ -255,7 +255,7 @@ class Ownership:
 
     def _require_unused(self) -> None:
         """Raises OwnerUnknown or StoreError unless this mount may write a record that is missing."""
-        if self._generation is not None:
+        if self._generation is not None and self._generation.number:  # an agent writes it
             raise StoreError(f"{self._store.url(OWNER_KEY)} is missing")
         if self._is_owner or self._takes_over or self._is_job:
             return
@@ -272,9 +272,9 @@ class Ownership:
     def belongs_to(self, generation: Generation) -> bool:
         """Returns whether the record names this cluster, and no later generation. Blocks. Raises StoreError, Owned."""
         found = self._read()[0]
-        return found is not None and (
-            found.id == self._me.id and not self._is_superseded(found, generation)
-        )
+        if found is None:
+            return not generation.number  # such a cluster has no agent that writes it again
+        return found.id == self._me.id and not self._is_superseded(found, generation)
 
     def require_no_nesting(self) -> None:
         """Raises Owned if a prefix above or below the store has a live owner."""

@@ -34,7 +34,7 @@ from mount.daemon.bootstrap.arrival import START_TERMS
 from mount.daemon.bootstrap.enrolment import is_renewal_due, renew_certificate
 from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
 from mount.daemon.bootstrap.healing import Healer, StoreLost
-from mount.daemon.bootstrap.membership import DatabasesDiffer, OwnMembership, quorum_advice
+from mount.daemon.bootstrap.membership import CannotBeMember, OwnMembership, quorum_advice
 from mount.daemon.bootstrap.own_address import listen
 from mount.daemon.bootstrap.owner_watch import is_store_of, store_of
 from mount.daemon.bootstrap.roster import LIVE, Roster, known_members
@@ -257,7 +257,7 @@ class Agent:
             self._publish()
             await trio.sleep(ROUND_S)  # another node can take the lock meanwhile
             # the mount works without a member
-            return isinstance(error, DatabasesDiffer), has_quorum, RETRY_S
+            return isinstance(error, CannotBeMember), has_quorum, RETRY_S
 
     async def _learn_cluster(self, generation: Generation) -> None:
         """Records what the healer needs to know of the etcd that has just answered."""

@@ -37,8 +37,9 @@ def store_of(settings: dict[str, Any]) -> ObjectStore:
 
 
 def is_store_of(state: StateDir, store: ObjectStore, s3: dict[str, Any]) -> bool:
-    """Returns whether a node's cluster was given this store, in any spelling. Raises CkptfsError."""
-    durable = state.config().shared.get("durable")
+    """Returns whether a node's cluster heals through this store, in any spelling. Raises CkptfsError."""
+    shared = state.config().shared
+    durable = shared.get("heals", True) and shared.get("durable")
     return bool(durable) and store_of({"durable": durable, "s3": s3}).describe() == store.describe()
 
 

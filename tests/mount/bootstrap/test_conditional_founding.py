@@ -11,6 +11,7 @@ from fs.storage.options import S3Options, open_store
 from fs.storage.s3 import conditions
 from mount.config.loader import load_all
 from mount.daemon.bootstrap.enrolment import Enrolment
+from mount.daemon.bootstrap.owner_watch import is_store_of, store_of
 from mount.daemon.bootstrap.state_dir import StateDir
 from tests.fs.storage.conftest import credentials  # noqa: F401
 from tests.support.services import s3_faults
@@ -112,10 +113,12 @@ def test_auto_founds_where_conditions_hold(bucket, proxy, quotes):
     assert [name for name in on_record if name != "get_object"] == ["put_object"]
 
 
-def test_new_cluster_founds_one_that_does_not_heal(bucket):
+def test_new_cluster_founds_one_that_does_not_heal(bucket, tmp_path):
     bucket.ignore(*BOTH)
     config = bucket.found(new_cluster=True)
     assert (config.shared["heals"], config.store, bucket.keys()) == (False, "", [])
+    store = store_of({"durable": config.shared["durable"], "s3": {}})
+    assert not is_store_of(StateDir(tmp_path / "state"), store, {})  # so the agent has no healer
 
 
 @pytest.mark.parametrize("honours", [True, False])
