@@ -42,10 +42,11 @@ class LastDrain:
         self._has_drained = False
         self._unstored = UnstoredLog(node, self._say)
         # exists for as long as any process uses the filesystem
-        self._in_use: Path | None = None
+        self._in_use: tuple[Path, int] | None = None
         if (info := mounts.info_at(self._run.mountpoint())) is not None:
             path = Path("/sys/class/bdi", info.device)
-            self._in_use = path if presence.exists(path) else None
+            with contextlib.suppress(FileNotFoundError):
+                self._in_use = path, path.stat().st_ino
         self._closes_done = trio.Event()
 
     async def before_statfs(self, request: int) -> None:
@@ -66,7 +67,7 @@ class LastDrain:
         After `umount --force`, programs still have their files open.
         """
         with trio.move_on_after(UNUSED_S if self._in_use and self._table.opens() else 0) as waiting:
-            while self._in_use is None or presence.exists(self._in_use):  # noqa: ASYNC110
+            while self._may_be_in_use():  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         if not waiting.cancelled_caught:
             for fh, count in self._table.opens():
@@ -74,6 +75,14 @@ class LastDrain:
                     with contextlib.suppress(OSError):  # it is retried, or named in the log
                         await self._node.vfs.release(fh)
         self._closes_done.set()
+
+    def _may_be_in_use(self) -> bool:
+        if self._in_use is None:
+            return True
+        path, ino = self._in_use
+        with contextlib.suppress(FileNotFoundError):
+            return path.stat().st_ino == ino  # the next mount of any filesystem gets the same name
+        return False
 
     async def drain(self, timeout_s: float | None, *, is_last: bool, is_unmounted: bool) -> int:
         """Drains for the supervisor, and returns the number of changes that are left. *is_last*: log them."""

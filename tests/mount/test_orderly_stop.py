@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import subprocess
+import tempfile
 import sys
 from pathlib import Path
 
@@ -63,8 +64,29 @@ def test_other_calls_do_not_wait_for_the_store(make_mount, disk, tmp_path) -> No
     assert not os.path.ismount(mount.path)
 
 
-def test_last_close_after_a_lazy_unmount_is_stored(make_mount, disk) -> None:
+def take_device_number(mount, device) -> None:
+    """Mounts FUSE filesystems without a daemon until one has a free number. The harness removes them."""
+    for _ in range(32):  # a filesystem of another test may get it instead
+        if Path("/sys/class/bdi", device).exists():
+            return
+        with open("/dev/fuse", "r+b", buffering=0) as fuse:
+            options = f"fd={fuse.fileno()},rootmode=40000,user_id=0,group_id=0"
+            command = (
+                "mount",
+                "-it",
+                "fuse",
+                "-o",
+                options,
+                "other",
+                tempfile.mkdtemp(dir=mount.base),
+            )
+            subprocess.run(command, pass_fds=[fuse.fileno()], check=True)
+
+
+@pytest.mark.parametrize("is_number_reused", [False, True])
+def test_last_close_after_a_lazy_unmount_is_stored(make_mount, disk, is_number_reused) -> None:
     mount = durable_mount(make_mount, disk)
+    device = mounts.info_at(str(mount.path)).device
     supervisor, worker = mount.supervisor_pid, mount.worker_pid
     disk.go_offline()
     sender, receiver = socket.socketpair()
@@ -77,6 +99,8 @@ def test_last_close_after_a_lazy_unmount_is_stored(make_mount, disk) -> None:
         writer.communicate(b"a", DEADLINE_S)
         os.kill(worker, signal.SIGSTOP)
         wait_until(lambda: ") T " in Path(f"/proc/{worker}/stat").read_text(), "its stop")
+    if is_number_reused:
+        take_device_number(mount, device)
     os.kill(worker, signal.SIGCONT)
     wait_for_line(mount, "draining for as long as it advances")
     disk.go_online()
