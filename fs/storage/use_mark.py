@@ -16,6 +16,7 @@ from fs.storage.base import (
     ObjectArchived,
     ObjectMissing,
     ObjectStore,
+    StoreRefused,
     as_directory,
 )
 from fs.storage.object_metadata import MAX_VERSION, parse_metadata
@@ -74,7 +75,7 @@ def shows_cluster(store: ObjectStore) -> bool:
     objects = [] if as_directory(store) else store.list("", deep=True).objects
     files = [one for one in objects if not one.key.endswith("/")]
     for file in sorted(files, key=lambda one: one.modified_ns)[-SAMPLED_OBJECTS:]:
-        with contextlib.suppress(ObjectMissing):
+        with contextlib.suppress(ObjectMissing, StoreRefused):  # it may be another user's
             info = store.head(file.key)
             if (parse_metadata(info.meta, info.size).version or 0) >= MAX_VERSION:
                 return True

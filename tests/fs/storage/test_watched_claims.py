@@ -12,7 +12,7 @@ import trio
 from fs.errors import CkptfsError
 from fs.safety_times import CLAIM_S, JOB_RENEW_S, RENEW_S, TERM_S, VALID_S, WATCH_S, term_of
 from fs.storage import ownership
-from fs.storage.base import HIDDEN, OWNER_KEY
+from fs.storage.base import HIDDEN, OWNER_KEY, StoreRefused
 from fs.storage.boards import board_in_store
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import MAX_VERSION
@@ -109,6 +109,15 @@ def test_the_objects_of_a_cluster_show_its_use(site):
     site.period_s, site._owner = RENEW_S, (0, TERM_S)
     with pytest.raises(Owned, match="belongs to old"):
         site.mount()
+
+
+def test_an_object_that_may_not_be_read_delays_no_mount(site, monkeypatch):
+    def refuse(key):
+        raise StoreRefused(f"{key}: access denied")
+
+    site.store.put("private", b"", {})
+    monkeypatch.setattr(site.store, "head", refuse)
+    assert site.mount() == 0
 
 
 @pytest.mark.parametrize("is_released", [False, True])
