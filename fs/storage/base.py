@@ -227,8 +227,8 @@ class ObjectStore(Protocol):
         """Raises StoreError unless the store can be listed. Called at mount."""
         ...
 
-    def owners_above(self) -> dict[str, bytes]:
-        """Returns the readable owner records of the stores that contain this one, by the URL of the store."""
+    def owners_above(self) -> dict[str, tuple[bytes, int]]:
+        """Returns the readable owner records of the stores that contain this one, and their times, by URL."""
         ...
 
     def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:

@@ -45,7 +45,7 @@ from fs.storage.base import (
     StoreRefused,
     lacks_space,
 )
-from fs.storage.liveness import Life, LifeEvidence, Silence, judge_life
+from fs.storage.liveness import EXPIRY, Life, LifeEvidence, Silence, SilenceLimit, judge_life
 from fs.storage.nested_stores import find_nested, prefixes_above
 from fs.storage.owner import (
     HOW_TO_READ,
@@ -157,7 +157,7 @@ class Ownership:
             self._renew(winner, new_etag)
         if is_new:
             try:
-                self.require_no_nesting()  # another mount may have started at the same time
+                self.require_no_nesting(has_claim=True)  # another may have started at the same time
             except Owned:
                 self._release()
                 raise
@@ -247,11 +247,12 @@ class Ownership:
 
     def _require_expired(self, owner: Owner) -> None:
         evidence = owner.evidence_for(self._me)._replace(watched_s=self._silence.watched_s)
-        if (judge_life(evidence) if self._is_job else judge_life(evidence, owner.expiry)).is_over:
+        term_s = owner.expiry.total_s  # also for a job, which a mount leaves no way back
+        if judge_life(evidence, EXPIRY if self._is_job else SilenceLimit(term_s, term_s)).is_over:
             return
         if self._is_job or evidence.exists or self._silence.was_broken:
             raise Owned(owner.refusal(self._store), STORE_OWNED)
-        raise OwnerUnknown(waiting_for(self._store, owner, owner.expiry.total_s), STORE_OWNED)
+        raise OwnerUnknown(waiting_for(self._store, owner, term_s), STORE_OWNED)
 
     def _require_unused(self) -> None:
         """Raises OwnerUnknown or StoreError unless this mount may write a record that is missing."""
@@ -276,22 +277,38 @@ class Ownership:
             return not generation.number  # such a cluster has no agent that writes it again
         return found.id == self._me.id and not self._is_superseded(found, generation)
 
-    def require_no_nesting(self) -> None:
-        """Raises Owned if a prefix above or below the store has a live owner."""
-        for url, data in self._store.owners_above().items():
-            self._require_gone(url, decode_owner(data))
+    def require_no_nesting(self, *, has_claim: bool = False) -> None:
+        """Raises Owned if a prefix above or below the store has a live owner.
+
+        *has_claim*: this owner's record is new. Its time then gives the age of others by the store's own clock.
+        """
+        for url, (data, modified_ns) in self._store.owners_above().items():
+            self._require_gone(url, decode_owner(data), modified_ns, has_claim=has_claim)
         nested = find_nested(self._store)
         for prefix in sorted(nested.prefixes):
-            self._require_free(prefix)
+            self._require_free(prefix, has_claim=has_claim)
         self._has_searched_all = nested.is_complete
         self._free_prefixes.clear()
 
-    def _require_free(self, prefix: str) -> None:
+    def _require_free(self, prefix: str, *, has_claim: bool = True) -> None:
         with contextlib.suppress(StoreRefused):  # for example, the key is too long
-            self._require_gone(self._store.url(prefix).rstrip("/"), self._read(prefix)[0])
+            if (owner := self._read(prefix)[0]) is not None and not owner.released:
+                url, info = (
+                    self._store.url(prefix).rstrip("/"),
+                    self._store.head(prefix + OWNER_KEY),
+                )
+                self._require_gone(url, owner, info.modified_ns, has_claim=has_claim)
 
-    def _require_gone(self, url: str, owner: Owner | None) -> None:
-        if owner is not None and not owner.may_be_replaced_by(self._me):
+    def _require_gone(
+        self, url: str, owner: Owner | None, modified_ns: int, *, has_claim: bool
+    ) -> None:
+        if owner is None or owner.released or owner.id == self._me.id:
+            return
+        evidence = owner.evidence_for(self._me)
+        if has_claim:
+            now_ns = self._store.head(OWNER_KEY).modified_ns
+            evidence = evidence._replace(age_s=min(evidence.age_s, (now_ns - modified_ns) / 1e9))
+        if not judge_life(evidence).is_over:
             raise Owned(
                 f"{self._store.describe()} overlaps {url}, which belongs to {owner.name}: choose another prefix, or "
                 f"unmount that one; if it is dead, wait {EXPIRED_S:.0f} s; {HOW_TO_READ}"

@@ -59,21 +59,19 @@ def note_release(store: ObjectStore) -> None:
             os.removexattr(root, CLAIMED)
 
 
-def is_marked(store: ObjectStore) -> bool:
-    """Returns whether a cluster has marked the store. Raises StoreError."""
+def shows_cluster(store: ObjectStore) -> bool:
+    """Returns whether a cluster has marked the store, or has written the objects of a bucket. Raises StoreError."""
+    if read_mark(store) is not None:
+        return True
     if root := _root_of(store):
         with contextlib.suppress(OSError):
-            os.getxattr(root, CLAIMED)
-            return True
-    return read_mark(store) is not None
-
-
-def shows_cluster(store: ObjectStore) -> bool:
-    """Like `is_marked`, but in a bucket the objects of a cluster count too. Raises StoreError."""
-    if is_marked(store):
-        return True
-    objects = [] if as_directory(store) else store.list("", deep=True).objects
-    files = [one for one in objects if not one.key.endswith("/")]
+            return os.getxattr(root, CLAIMED) is not None
+        return False
+    objects = store.list("", deep=True).objects
+    nested = tuple(
+        one.key.removesuffix(OWNER_KEY) for one in objects if one.key.endswith("/" + OWNER_KEY)
+    )
+    files = [one for one in objects if not (one.key.endswith("/") or one.key.startswith(nested))]
     for file in sorted(files, key=lambda one: one.modified_ns)[-SAMPLED_OBJECTS:]:
         with contextlib.suppress(ObjectMissing, StoreRefused):  # it may be another user's
             info = store.head(file.key)

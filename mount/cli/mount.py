@@ -335,12 +335,18 @@ def mount_node(
     return lane
 
 
-def await_share(store: str, tell: Callable[[str], None], node_folder: Path | None = None) -> None:
+def await_share(
+    store: str,
+    tell: Callable[[str], None],
+    node_folder: Path | None = None,
+    *,
+    is_job: bool = False,
+) -> None:
     """Waits until the filesystem of the directory *store* is mounted. Raises CkptfsError."""
     deadline_s = time.monotonic() + SHARE_WAIT_S
     while store:
         try:
-            accept_store(store, node_folder)
+            accept_store(store, node_folder, is_job=is_job)
             return
         except ShareMissing as error:
             if time.monotonic() > deadline_s:

@@ -135,6 +135,7 @@ def run(
         if over is not None:
             _await_share(os.path.realpath(over))
             covering.require_directory(over, may_create="--read-only" not in options)
+            _await_share(os.path.realpath(over))  # only now a new directory gets its note
         given = _with_absolute_paths(options if over is None else ("--over", over, *options))
         if over is not None:
             mountpoint = Path(over)
@@ -178,7 +179,7 @@ def run(
 def _await_share(store: str) -> None:
     from mount.cli.mount import await_share  # other commands must not be imported early
 
-    await_share(store, cache(say_error))  # says each reason once
+    await_share(store, cache(say_error), is_job=True)  # says each reason once
 
 
 def _with_absolute_paths(options: Sequence[str]) -> list[str]:

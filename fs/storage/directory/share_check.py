@@ -86,7 +86,7 @@ def require_share(store: str, node_folder: Path | None = None) -> StoreLocation:
     return now
 
 
-def accept_store(store: str, node_folder: Path | None = None) -> None:
+def accept_store(store: str, node_folder: Path | None = None, *, is_job: bool = False) -> None:
     """Checks a store for a new mount, and notes its location. Raises ShareMissing, StoreRefused, OSError.
 
     *node_folder*: lasts as long as this node belongs to its cluster, and gets a note too.
@@ -105,7 +105,7 @@ def accept_store(store: str, node_folder: Path | None = None) -> None:
                 f"store {store}: not the directory that this machine has used before; mount its filesystem, "
                 f"or {_how_to_forget(notes)}"
             )
-    for note in notes if now.mountpoint != "/" else notes[1:]:
+    for note in [notes[is_job]] * (now.mountpoint != "/") + notes[2:]:
         with contextlib.suppress(OSError):
             note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             note.write_text(json.dumps(now))
@@ -114,13 +114,18 @@ def accept_store(store: str, node_folder: Path | None = None) -> None:
 
 
 def _notes(store: str, node_folder: Path | None) -> list[Path]:
-    """Returns the paths of the notes of a store: the machine's, and then the node's."""
+    """Returns the paths of the notes of a store: those of mounts, of jobs, and of the node.
+
+    Many jobs in directories of their own would otherwise displace the note of a permanent mount.
+    """
     name = f"store-{hashlib.sha256(os.fsencode(os.path.realpath(store))).hexdigest()[:16]}"
     base = Path(os.path.expanduser("~/.local/state/ckptfs"), socket.gethostname())
     if os.access(SYSTEM_STATE, os.W_OK) or not base.is_absolute():
         base = Path(SYSTEM_STATE, "ckptfs")
     # the state directories of mounts are there too, and no mount has a "+" in its name
-    return [folder / name for folder in (base / "+stores", node_folder) if folder]
+    return [
+        folder / name for folder in (base / "+stores", base / "+stores/jobs", node_folder) if folder
+    ]
 
 
 def _read_note(note: Path) -> StoreLocation | None:
@@ -130,7 +135,7 @@ def _read_note(note: Path) -> StoreLocation | None:
 
 
 def _how_to_forget(notes: list[Path]) -> str:
-    return f"if you have replaced the store on purpose: rm -f {shlex.join(map(str, notes))}"
+    return f"if you have replaced the store on purpose: rm -f {shlex.join(map(str, filter(os.path.exists, notes)))}"
 
 
 def fstab_mountpoints() -> list[str]:

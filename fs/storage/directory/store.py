@@ -111,7 +111,7 @@ class DirectoryStore:
             os.scandir(self._root).close()
             self._directories.sweep()
 
-    def owners_above(self) -> dict[str, bytes]:
+    def owners_above(self) -> dict[str, tuple[bytes, int]]:
         records = {}
         for parent in Path(os.path.realpath(os.fsdecode(self._root))).parents:
             if parent.name.startswith(SCRATCH):
@@ -122,7 +122,10 @@ class DirectoryStore:
                 path = parent / OWNER_KEY
                 if path.parent.lstat().st_uid in trusted and stat.S_ISREG(path.lstat().st_mode):
                     with path.open("rb") as file:
-                        records[f"file://{parent}"] = file.read(OWNER_BYTES)
+                        records[f"file://{parent}"] = (
+                            file.read(OWNER_BYTES),
+                            path.stat().st_mtime_ns,
+                        )
         return records
 
     # whole objects

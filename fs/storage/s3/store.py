@@ -107,12 +107,13 @@ class S3Store(S3Listing):
     def check(self) -> None:
         self._client.call("list_objects_v2", "", MaxKeys=1)
 
-    def owners_above(self) -> dict[str, bytes]:
+    def owners_above(self) -> dict[str, tuple[bytes, int]]:
         records = {}
         for prefix in ["", *prefixes_above(self._client.prefix)][:-1]:
             client = self._client.at(prefix)
             with contextlib.suppress(ObjectMissing, StoreRefused, TransferDamaged):
-                records[client.url.rstrip("/")], _ = self._read(client, OWNER_KEY, OWNER_BYTES)
+                data, answer = self._read(client, OWNER_KEY, OWNER_BYTES)
+                records[client.url.rstrip("/")] = data, self._info(OWNER_KEY, answer).modified_ns
         return records
 
     # whole objects

@@ -11,6 +11,7 @@ import math
 import random
 import uuid
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -108,7 +109,7 @@ class NodeArrival:
     async def _step(self, now: Situation) -> str:
         """Takes one step. Returns why the node waits; "" if it has arrived."""
         step, ways = decide(now), self._ways
-        if step not in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT, NextStep.CLAIM):
+        if step not in (NextStep.FOUND, NextStep.JOIN, NextStep.WAIT):
             return ""  # the agent does the rest
         owner_id = "" if now.record is None else now.record.id
         self._first_owner_id = self._first_owner_id or owner_id
@@ -161,7 +162,8 @@ class NodeArrival:
         if not await self._watch.write(record, is_decisive=True):
             return "another node has claimed the store first"
         # another mount may have started at the same time
-        await run_in_thread(ownership.require_no_nesting, abandon_on_cancel=True)
+        check = partial(ownership.require_no_nesting, has_claim=True)
+        await run_in_thread(check, abandon_on_cancel=True)
         return ""
 
     def _why_waiting(self, now: Situation, step: NextStep, *, may_join: bool) -> str:

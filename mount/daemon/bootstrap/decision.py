@@ -54,7 +54,6 @@ class Situation(NamedTuple):
     cluster_id: str = ""  # "": it belongs to no cluster
     generation: Generation = Generation()
     lease_s: float = LEASE_S
-    is_mounted: bool = False
     is_auto: bool = False  # otherwise a new cluster would need new tokens
     has_quorum: bool = False
     lag_s: float | None = None  # as in Sighting
@@ -146,8 +145,10 @@ def decide(now: Situation) -> NextStep:
     if now.other_lags_s:
         return waiting
     if record.released:
-        # Its last node has unmounted, so a fresh machine would found at once. With tokens, that needs a person.
-        return NextStep.DISSOLVE if now.is_auto and now.unled_s >= WATCH_S else waiting
+        # Its last node has unmounted, so a fresh machine would found at once. A new cluster needs new tokens, so with
+        # those the others wait for that node.
+        may_end = now.is_auto or now.is_listed
+        return NextStep.DISSOLVE if may_end and now.unled_s >= WATCH_S else waiting
     return NextStep.DISSOLVE if now.unled_s >= now.term_s else waiting
 
 
@@ -155,11 +156,8 @@ def _decide_beside_other_owner(now: Situation, record: Owner) -> NextStep:
     """Decides for a node whose cluster, if it has one, is not in the *record*."""
     if record.cluster is not None and now.answers:
         return NextStep.JOIN
-    if not record.released and now.unrenewed_s < now.term_s:
-        return NextStep.WAIT
-    # A job or a single mount has used the store between two mounts of a cluster with tokens, which then goes on.
-    is_continued = now.cluster_id and record.cluster is None and not (now.is_mounted or now.is_auto)
-    return NextStep.CLAIM if is_continued else NextStep.FOUND
+    # Also a job or a single mount may have changed the store, so this node's database is of no use any more.
+    return NextStep.FOUND if record.released or now.unrenewed_s >= now.term_s else NextStep.WAIT
 
 
 def _was_last_owner(now: Situation) -> bool:

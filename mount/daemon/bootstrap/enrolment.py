@@ -28,6 +28,7 @@ from fs.errors import STORE_OWNED, CkptfsError, CodedError
 from fs.storage.aliases import AliasedStore
 from fs.storage.base import ObjectStore, StoreRefused
 from fs.storage.owner import ClusterAddress
+from fs.storage.use_mark import read_mark
 from fs.threads import run_in_thread
 from mount.config.loader import INHERITED, GivenValue, LoadedSettings, load_with_overrides
 from mount.config.patience import patience_of
@@ -159,6 +160,7 @@ class Enrolment(NamedTuple):
         before = state.node_id() if state.is_enrolled() else ""
         if before and self.run is not None and not self.run.has_data():
             state.update(may_be_old=True)
+            self._require_current_disk(loaded)
         if (store := self._store(loaded)) is not None:
             ways = Ways(
                 partial(self._found_on, loaded, store) if not self.given.join else None,
@@ -188,6 +190,22 @@ class Enrolment(NamedTuple):
         state.update(is_auto=self._is_auto)
         if quota_bytes := self.given.etcd_quota_bytes():
             state.update(quota_bytes=quota_bytes)
+
+    def _require_current_disk(self, loaded: LoadedSettings) -> None:
+        """Deletes an outdated database in a cluster that does not heal. In the others, the agent does that."""
+        config = self.state.config()
+        if config.shared.get("heals", True) or not self.state.has_etcd_data():
+            return
+        settings = self._settings(loaded, config, [config.address]).settings
+        mark = read_mark(store_of({"durable": settings.durable, "s3": settings.s3}))
+        if mark is None or self.state.end_of_log() >= mark.position:
+            return
+        if len(known_members(self.state.tls)) == 1:
+            raise CkptfsError(
+                f"{self.state.path}: older than the last change of {settings.durable}, as after a restore from an "
+                "image; remove it, and mount again"
+            )
+        self.state.erase_etcd_data()
 
     def _may_be_copy(self, loaded: LoadedSettings) -> bool:
         """Returns whether the state may have come with a machine's image: it has another address, and no files."""

@@ -29,7 +29,6 @@ from mount.daemon.bootstrap.decision import NextStep, Situation, decide, is_stra
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
 from mount.daemon.bootstrap.owner_watch import OwnerWatch, address_of
 from mount.daemon.bootstrap.protocol import refuses
-from mount.daemon.bootstrap.raft_log import RaftLog
 from mount.daemon.bootstrap.roster import Roster, remember_members
 from mount.daemon.bootstrap.spare import Spare
 from mount.daemon.bootstrap.state_dir import CA_KEY, Address, StateDir
@@ -178,11 +177,10 @@ class Healer:
                 await self._roster.read()
         is_unlisted = now.record is None and not self._roster.has_quorum
         if now.may_be_old or (is_unlisted and self._state.is_voter()):
-            now = now._replace(position=await run_in_thread(_end_of_log, self._state))
+            now = now._replace(position=await run_in_thread(self._state.end_of_log))
         self._record = now.record
         self._looked_s = self._read_s = time.monotonic()
         return now._replace(
-            is_mounted=True,
             is_auto=self._state.config().is_auto,
             has_quorum=has_quorum and self._roster.has_quorum,
             generation=self._state.config().generation,
@@ -343,11 +341,3 @@ class Healer:
             if await self._watch.write(record, is_decisive=generation.is_ready):
                 self._record = record
                 return True
-
-
-def _end_of_log(state: StateDir) -> int:
-    """Returns the index of the last entry that a member has; 0 if its log has none."""
-    try:
-        return RaftLog(state.etcd_data).position[1]
-    except ValueError:
-        return 0

@@ -213,6 +213,14 @@ class StateDir:
     def has_etcd_data(self) -> bool:
         return presence.is_dir(self.etcd_data / "member/wal")
 
+    def end_of_log(self) -> int:
+        """Returns the index of the last entry that its member has; 0 if it has none. Raises OSError."""
+        from mount.daemon.bootstrap.raft_log import RaftLog  # slow to import
+
+        with contextlib.suppress(ValueError):
+            return RaftLog(self.etcd_data).position[1]
+        return 0
+
     def has_etcd_snapshot(self) -> bool:
         """Returns whether etcd has a snapshot, and has made the database of a received one its own."""
         snapshots = self.etcd_data / "member/snap"

@@ -26,7 +26,7 @@ from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectMissing, ObjectStore
 from fs.storage.boards import ERRORS, Board
 from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, NodeCounts, Silence, judge_life
 from fs.storage.owner import UNDECODABLE, Owner, last_owner, read_owner, release_ended
-from fs.storage.use_mark import is_marked
+from fs.storage.use_mark import note_release, shows_cluster
 from mount.console.output import say_error, say_warnings
 from mount.run.meeting.meeting import CLAIM_NOTE
 from mount.run.node.places import is_free
@@ -150,9 +150,11 @@ class JobClaim:
         has them; "" for one whose arena is in this start.
         """
         waited, notice, has_said = Stopwatch(), WaitNotice(NOTICE_S), False
+        limit_s = CLAIM_S
         while True:
             try:
                 owner = read_owner(self.store)
+                limit_s = max(CLAIM_S, owner.term_s + CLAIM_S - TERM_S)
                 record, refusal = self._read(owner.id), ""
                 if not owner.released:
                     nodes = known if owner.id == known_id else {}
@@ -161,17 +163,17 @@ class JobClaim:
                     note = msgspec.json.encode(msgspec.structs.replace(record, before=None))
                     self._before = bytes(self.store.read(OWNER_KEY, OWNER_BYTES)[0]), note.decode()
             except (ObjectMissing, *UNDECODABLE):
-                if self._silence.look(None, time.monotonic()) >= TERM_S or not is_marked(
+                if self._silence.look(None, time.monotonic()) >= TERM_S or not shows_cluster(
                     self.store
                 ):
                     return Predecessor()
                 refusal = f"{self.store.describe()} was used by a cluster, and {OWNER_KEY} is missing or damaged"
             if not refusal:
                 return Predecessor(owner.id, record is not None)
-            if waited.look() > CLAIM_S:
+            if waited.look() > limit_s:
                 raise CkptfsError(refusal + self.hint)
             if not has_said:
-                say_error(f"waiting up to {CLAIM_S:.0f} s: {refusal}{self.hint}")
+                say_error(f"waiting up to {limit_s:.0f} s: {refusal}{self.hint}")
                 has_said = True
             notice.update(f"the end of the last owner of {self.store.describe()}")
             pause_start(LOOK_S)
@@ -200,6 +202,7 @@ class JobClaim:
         may_return = life is Life.SILENT
         if not (life.is_over and release_ended(self.store, owner_id, may_return=may_return)):
             return owner.refusal(self.store)
+        note_release(self.store)
         if may_return and not nodes.ended:
             say_error(
                 f"{self.store.describe()}: its last job has been silent for {owner.age_s():.0f} s, so this one starts; "

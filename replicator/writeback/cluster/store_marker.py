@@ -8,13 +8,14 @@ import math
 import trio
 
 from fs.errors import CkptfsError
-from fs.safety_times import LOOK_S
+from fs.safety_times import LOOK_S, RENEW_S
 from fs.storage.base import ObjectStore
 from fs.storage.use_mark import UseMark, write_mark
 from fs.threads import Signal, run_in_thread
 from replicator.cluster.etcd import RETRY_S, Etcd
 
 BURST_S = 1.0  # many small files share one wait for a mark
+REPEAT_S = 10 * RENEW_S  # a clean-up of the store may delete it
 
 
 class StoreMarker:
@@ -30,10 +31,15 @@ class StoreMarker:
 
     async def run(self) -> None:
         """Writes the mark at once, and again after each `cover`, until cancelled."""
+        position = 0
         while True:
+            has_changes = self._is_due.is_set() or not position
             self._is_due, began_s = trio.Event(), trio.current_time()
             try:
-                position = int((await self._etcd.manage("/maintenance/status", {}))["raftIndex"])
+                if has_changes:
+                    position = int(
+                        (await self._etcd.manage("/maintenance/status", {}))["raftIndex"]
+                    )
                 mark = UseMark(*self._term, position)
                 await run_in_thread(write_mark, self._store, mark, abandon_on_cancel=True)
             except CkptfsError:
@@ -41,7 +47,8 @@ class StoreMarker:
                 await trio.sleep(RETRY_S)
             self._began_s = began_s
             self._tried.send()
-            await self._is_due.wait()
+            with trio.move_on_after(REPEAT_S):
+                await self._is_due.wait()
 
     async def cover(self) -> None:
         """Follows an intent with a mark. Waits for it only briefly, because a full store must still get deletions."""

@@ -246,3 +246,15 @@ def test_a_new_directory_on_a_new_share_may_have_an_old_path(machine):
         machine.mount_new(kind, machine.point)
         (machine.point / "run").mkdir()
         accept_store(str(machine.point / "run"))
+
+
+def test_jobs_do_not_displace_the_note_of_a_mount(machine, monkeypatch):
+    monkeypatch.setattr(share_check, "MAX_NOTES", 1)
+    machine.bind(machine.export, machine.point)
+    accept_store(str(machine.point))
+    for name in "ab":
+        (machine.point / name).mkdir()
+        accept_store(str(machine.point / name), is_job=True)
+    harness.detach(str(machine.point))
+    with pytest.raises(ShareMissing):
+        accept_store(str(machine.point))

@@ -1,5 +1,6 @@
 """A mount or a job takes a store only after it has watched the owner's silence, whatever the clocks say."""
 
+import contextlib
 import os
 import shutil
 import time
@@ -90,9 +91,30 @@ def test_no_clock_delays_the_successor_of_a_dead_mount(site, ahead_s, start):
     assert start(site) == TERM_S > VALID_S
 
 
-def test_the_term_follows_the_lease_of_the_owner(site):
+@pytest.mark.parametrize("start", [Site.mount, Site.job])
+def test_the_term_follows_the_lease_of_the_owner(site, start):
     site.own(0, term_of(120))
-    assert site.mount() > 2 * 120 + RENEW_S
+    assert start(site) > 2 * 120 + RENEW_S
+
+
+def test_no_clock_lets_a_mount_replace_a_job_that_renews_late(site):
+    site.own(-600, WATCH_S)
+    site.period_s = 2 * JOB_RENEW_S
+    with pytest.raises(Owned):
+        site.mount()
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+@pytest.mark.parametrize("prefixes", [("", "run"), ("run", "")])
+def test_the_store_tells_the_age_of_a_nested_claim(tmp_path, prefixes, is_dead):
+    (tmp_path / "run").mkdir()
+    old, new = (DirectoryStore(str(tmp_path / prefix)) for prefix in prefixes)
+    then_ns = time.time_ns() - 600 * 10**9
+    old.put(OWNER_KEY, msgspec.json.encode(Owner("old", "old", renewed_ns=then_ns)), {})
+    if is_dead:  # otherwise its clock is late
+        os.utime(tmp_path / prefixes[0] / OWNER_KEY, ns=(then_ns, then_ns))
+    with contextlib.nullcontext() if is_dead else pytest.raises(Owned, match="overlaps"):
+        Ownership(new, Owner("new", "new")).claim()
 
 
 @pytest.mark.parametrize("start", [Site.mount, Site.job])
@@ -104,11 +126,18 @@ def test_only_a_used_store_without_a_record_is_watched(site, start, is_used):
     assert start(site) == TERM_S * is_used
 
 
-def test_the_objects_of_a_cluster_show_its_use(site):
+def test_the_objects_of_a_nested_store_show_no_use(site):
+    site.store.put("run/step_1.pt", b"", {"ckptfs-generation": str(MAX_VERSION)})
+    site.store.put(f"run/{OWNER_KEY}", msgspec.json.encode(Owner("a", "a", released=True)), {})
+    assert site.mount() == 0
+
+
+@pytest.mark.parametrize("start", [Site.mount, Site.job])
+def test_the_objects_of_a_cluster_show_its_use(site, start):
     site.store.put("run/step_1.pt", b"", {"ckptfs-generation": str(MAX_VERSION)})
     site.period_s, site._owner = RENEW_S, (0, TERM_S)
-    with pytest.raises(Owned, match="belongs to old"):
-        site.mount()
+    with pytest.raises(CkptfsError, match="belongs to old"):
+        start(site)
 
 
 def test_an_object_that_may_not_be_read_delays_no_mount(site, monkeypatch):

@@ -159,7 +159,7 @@ def ask_with_clock(ahead_s, record, mark, is_used, node, answers, quorum):
     now = Situation(
         owner, mark and UseMark(*mark, position=1), is_used,
         node.id if node.cluster else "", node.cluster, node.generation,
-        is_mounted=bool(node.cluster), is_auto=True, has_quorum=bool(quorum), lag_s=lag_of(node),
+        is_auto=True, has_quorum=bool(quorum), lag_s=lag_of(node),
         may_be_old=bool(node.boot), position=int(is_current) if is_read else None,
         answers=answers, unrenewed_s=node.unrenewed * TICK_S, unled_s=node.unled * TICK_S,
         gone_s=node.gone * TICK_S, late_s=max(0, record.led - 1) * TICK_S if record else 0,

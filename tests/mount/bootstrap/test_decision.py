@@ -132,7 +132,7 @@ def test_a_fault_of_one_period_changes_no_generation(fault):
             {"record": record(), "unrenewed_s": 1e6, "answers": (Sighting(FIRST),)},
             NextStep.JOIN,
         ),
-        ({"record": record(released=True, cluster=None), "cluster_id": "y"}, NextStep.CLAIM),
+        ({"record": record(released=True, cluster=None), "cluster_id": "y"}, NextStep.FOUND),
         ({"record": record(released=True), "cluster_id": "y"}, NextStep.FOUND),
     ],
 )
@@ -169,9 +169,8 @@ def test_a_booted_member_compares_its_log_with_the_mark(mark, has_mark, step):
 @pytest.mark.parametrize("is_auto", [False, True])
 def test_only_auto_gives_up_a_released_cluster(is_auto):
     """With tokens, a new cluster would need a person."""
-    now = member(record(released=True, cluster=None), "d", "y", is_auto=is_auto)
-    assert decide(now) is (NextStep.FOUND if is_auto else NextStep.CLAIM)
-    now = now._replace(record=record(released=True), cluster_id="x", unled_s=WATCH_S)
+    now = member(record(released=True), "d", "x", is_auto=is_auto, unled_s=WATCH_S)
+    assert decide(now._replace(node_id="a")) is NextStep.DISSOLVE  # the last node has lost its copy
     assert decide(now) is (NextStep.DISSOLVE if is_auto else NextStep.STAY)
     assert decide(now._replace(record=record())) is NextStep.STAY
     assert decide(now._replace(answers=(Sighting(FIRST, 0.0),))) is NextStep.STAY

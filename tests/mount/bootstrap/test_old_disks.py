@@ -28,15 +28,19 @@ def power_off(nodes):
         one.kill()
 
 
+def power_on(one, *, from_image):
+    run = one.mount.run_dir / one.mount.name
+    for path in filter(os.path.ismount, run.iterdir()):
+        subprocess.run(["umount", "--lazy", path], check=True)
+    shutil.rmtree(run)
+    if from_image:
+        shutil.rmtree(one.state.path)
+        shutil.copytree(one.mount.base / "image", one.state.path)
+
+
 def boot(site, nodes, *, from_image):  # noqa: F811
     for one in nodes:
-        run = one.mount.run_dir / one.mount.name
-        for path in filter(os.path.ismount, run.iterdir()):
-            subprocess.run(["umount", "--lazy", path], check=True)
-        shutil.rmtree(run)
-        if from_image:
-            shutil.rmtree(one.state.path)
-            shutil.copytree(one.mount.base / "image", one.state.path)
+        power_on(one, from_image=from_image)
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda one: mount(one, site.store), nodes))
 
@@ -99,3 +103,22 @@ def test_restored_members_follow_the_survivor(site, restored):  # noqa: F811
     assert [os.listdir(one.path) for one in nodes] == [["new"]] * len(nodes)
     a.wait_for_members("abc")
     assert site.record().id == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("heals", [True, False])
+def test_a_restored_node_with_tokens_hides_no_save(site, heals):  # noqa: F811
+    a, flags = site.node("a"), ("--new-cluster", "--durable", site.store)
+    a.start(*flags)
+    a.state.update(
+        shared=a.state.config().shared | {"heals": heals}
+    )  # False: no conditional writes
+    take_images([a])
+    save(a, "new", "text")
+    umount(a)
+    power_on(a, from_image=True)
+    if not heals:
+        assert "older than the last change" in a.start(*flags, status=1)["error"]
+        shutil.rmtree(a.state.path)
+    a.start(*flags)
+    assert contents(a) == {"new": "text"}

@@ -33,8 +33,9 @@ def test_machines_from_the_image_of_a_node_become_one_cluster(site):  # noqa: F8
     assert sorted(os.listdir(c.path)) == ["new", "old"]
 
 
-def test_a_node_finds_what_a_single_mount_has_saved_meanwhile(site):  # noqa: F811
-    (a,) = site.start("a")
+@pytest.mark.parametrize("how", ["--cluster=auto", "--new-cluster"])
+def test_a_node_finds_what_a_single_mount_has_saved_meanwhile(site, how):  # noqa: F811
+    (a := site.node("a")).start(how, "--durable", site.store)
     for name in ("latest", "deleted"):
         save(a, name, "old")
     umount(a)
@@ -46,7 +47,7 @@ def test_a_node_finds_what_a_single_mount_has_saved_meanwhile(site):  # noqa: F8
         single.umount()
     finally:
         single.close()
-    mount(a, site.store)
+    a.start(how, "--durable", site.store)
     assert {path.name: path.read_text() for path in a.path.iterdir()} == {"latest": "new"}
 
 

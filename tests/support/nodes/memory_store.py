@@ -121,7 +121,7 @@ class MemoryStore:
     def check(self, key: str = "") -> None:
         pass
 
-    def owners_above(self) -> dict[str, bytes]:
+    def owners_above(self) -> dict[str, tuple[bytes, int]]:
         return {}
 
     # whole objects
