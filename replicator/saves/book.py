@@ -100,6 +100,7 @@ class SilentRank(NamedTuple):
 
     *whole*: the last save that has its file. *beside*: its files in other series, such as critic/.
     *since_ns*: a time between that save and the others. *was_away*: its node has lost its lease since.
+    *is_only_late*: a single save lacks it, and its node has answered while a user waits for the store.
     """
 
     process: Writer
@@ -109,6 +110,7 @@ class SilentRank(NamedTuple):
     since_ns: int
     savers: list[Writer]
     was_away: bool
+    is_only_late: bool
 
 
 @dataclass(eq=False)
@@ -456,6 +458,7 @@ class SeriesBook:
         self.unchecked: set[KeptSeries] = set()  # they wait for that
         self.damaged: dict[str, DamagedSave] = {}  # by series
         self.half_copied: set[str] = set()  # keys (replicator.writeback.others.unfinished_copies)
+        self.awaited: list[str] = []  # paths for which `ckptfs wait` is running
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records

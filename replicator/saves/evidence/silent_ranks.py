@@ -108,16 +108,20 @@ class SilentRanks:
             silent = {one.id[0] for one in owing if not one.ended_ns} - {
                 one.id[0] for one in savers
             }
+            is_only_late = False
             if away or now_ns - saves[0].first_ns > NOTICED_NS:
                 silent = set()  # without a loss by now, the rank is only idle
             elif save is saves[0] and has_resumed:
                 silent = await self._site.find_silent(silent)  # a smaller job counts at once
             elif save is saves[0] and not beside:
                 silent = set()  # the rules for any late rank keep this one from counting
+            elif len(saves) == 1 and any(map(series.overlaps, self._book.awaited)):
+                # Only for a wait: each part of each save would probe the nodes of all others.
+                is_only_late = not await self._site.find_silent(silent)
             if suspects := away or [one for one in owing if one.id[0] in silent]:
                 key = shards[-1].key
                 found[save] = SilentRank(
-                    suspects[0], key, whole, others, since_ns, savers, bool(away)
+                    suspects[0], key, whole, others, since_ns, savers, bool(away), is_only_late
                 )
         return found
 

@@ -37,6 +37,8 @@ async def keys_without_rank(schedule: Schedule, changes: Mapping[str, Difference
                 )
             else:
                 is_held = found.key in fixed and (not new or new.attr.mtime_ns > rank.since_ns)
-            if is_held and not found.is_output:
+            # A wait inside a save of rank_0/ and rank_1/ uploads the shards, as in any other layout.
+            is_awaited = rank.is_only_late and found.is_data and bool(schedule.awaited)
+            if is_held and not (found.is_output or is_awaited):
                 keys.add(found.key)
     return keys

@@ -66,7 +66,7 @@ class Schedule:
         self._is_directory = is_directory
         self.policy = policy
         self.draining = False
-        self.awaited: list[str] = []  # paths for which `ckptfs wait` is running
+        self.awaited = self.book.awaited
         self.has_memory_pressure = False
         self.has_room_left = False  # the pressure is only a forecast
         self.overrides = Overrides(index)

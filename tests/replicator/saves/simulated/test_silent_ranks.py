@@ -308,6 +308,47 @@ def test_an_idle_rank_on_a_healthy_node_is_not_awaited():
     play(story, "tracker")
 
 
+BEFORE_THE_LOSS = pytest.mark.xfail(
+    strict=True, reason="a wait forces the first such save into the store before the lease ends"
+)
+
+
+@pytest.mark.parametrize(
+    ("layout", "is_cut", "steps"),
+    [
+        ("undeclared directories", True, [4]),
+        ("directories", False, [4, 5]),
+        pytest.param("directories", True, [4], marks=[BEFORE_THE_LOSS, pytest.mark.long]),
+        pytest.param("fixed commit", True, [4], marks=[BEFORE_THE_LOSS, pytest.mark.long]),
+    ],
+)
+def test_a_wait_uploads_no_save_without_a_doubtful_rank(layout, is_cut, steps):
+    async def story(job, node):
+        if is_cut:
+            node.cut()
+        await job.save(steps, pause_s=2)
+        answer = await job.nodes[0].ask("wait", "run", timeout_s=15.0)
+        assert changed(job.in_store(), job.stored) == []
+        assert answer.timed_out
+
+    play(story, layout)
+
+
+def test_a_wait_lets_no_save_count_before_the_loss_shows():
+    """The node of the late rank answers, but has no etcd."""
+
+    async def story(job, node):
+        node.cut(ETCD)
+        await job.save([4], pause_s=0)
+        assert (await job.nodes[0].ask("wait", "run", timeout_s=15.0)).timed_out
+        await job.save([5, 6])
+        assert await job.safe_ns() < job.whole_ns
+        assert job.in_store()["run/meta.json"] == b"3"
+        await job.assert_goes_back()
+
+    play(story, "directories")
+
+
 def test_the_saves_of_a_job_that_ends_well_stay():
     async def story(job, node):
         node.power_off()
