@@ -13,6 +13,8 @@ import pickle
 import re
 import signal
 
+import trio
+
 from tests.cluster.simulation.ledger import tree_of
 from tests.support.virtual.cluster import LEASE_S
 from tests.support.virtual.writer import Process
@@ -55,7 +57,12 @@ class Story:
         if "|" not in text:
             text = re.sub(r"(( (\d+:)?!\w+)+)$", r" |\1", text)
         await self.play(text)
-        await self.cluster.sleep(3 * LEASE_S if "!lost" in text else 3)
+        async with trio.open_nursery() as nursery:
+            if "!lost" not in text:
+                # A recovery may wait a second for further deaths, and a timer's slack can exceed the other two.
+                nursery.start_soon(self.cluster.keep_timers_exact)
+            await self.cluster.sleep(3 * LEASE_S if "!lost" in text else 3)
+            nursery.cancel_scope.cancel()
         found = await tree_of(self.cluster.reachable()[0])
         changed = {key for key in found | self.wanted if found.get(key) != self.wanted.get(key)}
         assert not changed and found.keys() == self.wanted.keys(), sorted(changed)
@@ -66,12 +73,12 @@ class Story:
         return self._processes[number]
 
     async def _end(self, number, word):
-        process = self._processes.pop(number)
-        if word == "!lost":
+        if word == "!lost":  # the process may have ended before its node
+            process = self._processes.pop(number, None)
             await self.cluster.sleep(1)
-            process.node.power_off()
+            (process.node if process else self.nodes[number % len(self.nodes)]).power_off()
         else:
-            await process.exit(ENDS[word])
+            await self._processes.pop(number).exit(ENDS[word])
 
     async def _do(self, process, word):
         name, _, text = word.lstrip("<-+").removesuffix("...").removesuffix("~").partition("=")
