@@ -99,8 +99,12 @@ def test_a_file_set_aside_is_uploaded_when_its_node_returns(fault, ending):
         if ending == "time":
             await cluster.sleep(6 * LEASE_S)
         elif ending == "umount":
-            if (await node.umount(force=False)).unsaved:  # it does not trust etcd again yet
-                assert not (await node.umount()).unsaved
+            answer = await node.umount()
+            assert not answer.unsaved
+            if answer.rescued_files:  # it has not heard from etcd again yet
+                stored = contents(cluster.store)
+                assert weights(3) in [stored[one] for one in stored if one.startswith("unsaved-")]
+                await node.mount()
             assert not (await other.ask("wait")).unsaved
         elif ending == "wait elsewhere":
             await cluster.until(lambda: node.name in other.parts.cluster.names.membership.members)
