@@ -272,9 +272,8 @@ class ClusterSite:
         self.losses.probes.suspect({*arenas, *awaited})
 
     async def find_returned(self, arenas: Collection[int]) -> dict[int, Comeback]:
-        members = (
-            self._membership.members[self._live[each]] for each in self._live.keys() & arenas
-        )
+        wanted = self._live.keys() & arenas  # some may have died since
+        members = (each for each in self._membership.members.values() if each.arena in wanted)
         returned = {each.arena: Comeback(each.mounted_ns, each.settled_ns) for each in members}
         for arena in returned:
             await self._read_endings(arena)
