@@ -11,6 +11,7 @@ import os
 import msgspec
 
 from fs.storage.base import (
+    HIDDEN,
     OWNER_BYTES,
     OWNER_KEY,
     ObjectArchived,
@@ -21,6 +22,7 @@ from fs.storage.base import (
 )
 from fs.storage.object_metadata import MAX_VERSION, parse_metadata
 from fs.storage.owner import UNDECODABLE
+from fs.storage.store_size import topmost_keys
 
 MARK_KEY = f"{OWNER_KEY}-mark"
 CLAIMED = "user.ckptfs.claimed"
@@ -59,22 +61,25 @@ def note_release(store: ObjectStore) -> None:
             os.removexattr(root, CLAIMED)
 
 
-def shows_cluster(store: ObjectStore) -> bool:
-    """Returns whether a cluster has marked the store, or has written the objects of a bucket. Raises StoreError."""
+def shows_cluster(store: ObjectStore, *, for_job: bool = False) -> bool:
+    """Returns whether a cluster has marked the store, or has written its objects. Raises StoreError.
+
+    *for_job*: the files in a directory do not count, because each job of several nodes leaves such files.
+    """
     if read_mark(store) is not None:
         return True
-    if root := _root_of(store):
+    if (directory := as_directory(store)) is None:
+        listed = sorted(store.list("", deep=True).objects, key=lambda one: one.modified_ns)
+        keys = [one.key for one in listed]
+    else:
         with contextlib.suppress(OSError):
-            return os.getxattr(root, CLAIMED) is not None
-        return False
-    objects = store.list("", deep=True).objects
-    nested = tuple(
-        one.key.removesuffix(OWNER_KEY) for one in objects if one.key.endswith("/" + OWNER_KEY)
-    )
-    files = [one for one in objects if not (one.key.endswith("/") or one.key.startswith(nested))]
-    for file in sorted(files, key=lambda one: one.modified_ns)[-SAMPLED_OBJECTS:]:
+            return os.getxattr(_root_of(store), CLAIMED) is not None
+        keys = [] if for_job else topmost_keys(directory)[0]
+    nested = tuple(key.partition(HIDDEN)[0] for key in keys if f"/{HIDDEN}/" in key)
+    files = [key for key in keys if not (key.endswith("/") or key.startswith(nested))]
+    for key in files[-SAMPLED_OBJECTS:]:
         with contextlib.suppress(ObjectMissing, StoreRefused):  # it may be another user's
-            info = store.head(file.key)
+            info = store.head(key)
             if (parse_metadata(info.meta, info.size).version or 0) >= MAX_VERSION:
                 return True
     return False

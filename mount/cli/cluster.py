@@ -290,8 +290,16 @@ def recover_quorum(mountpoint: str, state_dir: Path | None, force: bool, as_json
         raise run_dir.NoSuchMount(
             f"{mountpoint}: no node has its state in {state.path}; pass --state-dir"
         )
+    config, has_files = state.config(), False
+    with contextlib.suppress(run_dir.NoSuchMount):
+        has_files = run_dir.find(mountpoint).has_data()
+    if config.store and (config.may_be_old or not has_files):
+        raise CkptfsError(
+            f"{state.path}: after a boot, only {config.store} can show that it is current; mount the node, and the "
+            "cluster heals itself when the store answers"
+        )
     administration.recover_quorum(state, force=force)
-    node = state.config().node
+    node = config.node
     with contextlib.suppress(CkptfsError):  # a node that is not mounted waits when it mounts
         _wait_for_checkpoints(run_dir.find(mountpoint).require_live(mountpoint))
     if as_json:

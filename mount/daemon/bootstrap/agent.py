@@ -295,6 +295,8 @@ class Agent:
         self._changed.set()
 
     def _quorum_advice(self) -> str:
+        if self._healer is not None and self._state.config().may_be_old:
+            return "etcd has no quorum: after a boot, it waits for the store"
         mountpoint = shlex.quote(self._arguments["mountpoint"])
         command = f"ckptfs recover-quorum {mountpoint}"
         if self._is_starting:

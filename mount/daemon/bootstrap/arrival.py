@@ -181,6 +181,8 @@ class NodeArrival:
         if is_live and (record.process is not None or not may_join):
             text = record.refusal(self._store)
             if record.cluster is not None:
+                if self._ways.found is None:  # it only wants to join
+                    text = f"{store} belongs to {record.name}"
                 text += f"; this node has no token of that cluster: {NEW_TOKEN}"
             raise Owned(text, STORE_OWNED)
         if strangers := self._watch.strangers:

@@ -38,6 +38,7 @@ log = logging.getLogger("ckptfs.bootstrap")
 
 SPARE_LAG_S = 6.0  # members go first, unless their copy is older by more than two rounds
 UNKNOWN_LAG_S = 1e9  # after a restart of the agent
+DISSOLVED = "no node has the current file names, so a new cluster takes them from the store"
 
 
 class StoreLost(Exception):
@@ -152,10 +153,12 @@ class Healer:
             return False  # if the members stop, it loses its quorum
         if (nodes := self._nodes()) != self._listed() or self._has_failed:
             return waited_s >= (LOOK_S if self._has_failed else LOOK_S / 2)
-        if next(node for node in nodes if node.is_member).id != self._me().id:
-            return waited_s >= 2 * RENEW_S
-        # the first member notices a deleted record, and a look at a directory costs nothing
-        return waited_s >= (2 * LOOK_S if self._watch.store.limits.cheap_heads else RENEW_S)
+        if self._watch.store.limits.cheap_heads:
+            return (
+                waited_s >= LOOK_S
+            )  # a directory may show nothing else once its record is deleted
+        is_first = next(node for node in nodes if node.is_member).id == self._me().id
+        return waited_s >= (RENEW_S if is_first else 2 * RENEW_S)
 
     def _me(self) -> ListedNode:
         address = self._state.config().address
@@ -209,7 +212,7 @@ class Healer:
             url = self._watch.store.url(OWNER_KEY)
             log.warning("%s was deleted or is no record of ckptfs; wrote it again", url)
         elif step is NextStep.DISSOLVE:
-            raise StoreLost("no node with a current copy of the cluster's file names is left")
+            raise StoreLost(f"{self._watch.store.describe()}: {DISSOLVED}")
         elif step is NextStep.STAND_BY:
             await self._stand_by(address)
         elif address is None:
@@ -229,7 +232,7 @@ class Healer:
             return f"{self._watch.store.describe()}: nothing shows that it still belongs to this node's cluster"
         is_dissolved = now.record.id.startswith(f"{now.cluster_id}-")
         owner = "another cluster" if now.record.process is None else now.record.name
-        what = "this node's cluster has lost all its file names" if is_dissolved else ""
+        what = DISSOLVED if is_dissolved else ""
         return f"{self._watch.store.describe()}: {what or f'it was taken over by {owner}'}"
 
     async def _discard(self) -> None:

@@ -163,9 +163,8 @@ class JobClaim:
                     note = msgspec.json.encode(msgspec.structs.replace(record, before=None))
                     self._before = bytes(self.store.read(OWNER_KEY, OWNER_BYTES)[0]), note.decode()
             except (ObjectMissing, *UNDECODABLE):
-                if self._silence.look(None, time.monotonic()) >= TERM_S or not shows_cluster(
-                    self.store
-                ):
+                has_expired = self._silence.look(None, time.monotonic()) >= TERM_S
+                if has_expired or not shows_cluster(self.store, for_job=True):
                     return Predecessor()
                 refusal = f"{self.store.describe()} was used by a cluster, and {OWNER_KEY} is missing or damaged"
             if not refusal:

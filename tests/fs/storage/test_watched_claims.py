@@ -149,6 +149,18 @@ def test_an_object_that_may_not_be_read_delays_no_mount(site, monkeypatch):
     assert site.mount() == 0
 
 
+@pytest.mark.parametrize("version", [7, MAX_VERSION])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_the_files_of_a_cluster_show_its_use_of_a_directory(site, tmp_path, version, is_nested):
+    site.store = DirectoryStore(str(tmp_path))
+    site.store.put("run/step_1.pt", b"weights", {"ckptfs-generation": str(version)})
+    shutil.rmtree(tmp_path / HIDDEN)
+    if is_nested:
+        (tmp_path / "run" / HIDDEN).mkdir()
+    assert site.job() == 0
+    assert site.mount() == TERM_S * (version == MAX_VERSION and not is_nested)
+
+
 @pytest.mark.parametrize("is_released", [False, True])
 def test_an_emptied_directory_is_free_only_after_a_release(site, tmp_path, is_released):
     site.store = DirectoryStore(str(tmp_path))

@@ -122,3 +122,13 @@ def test_a_restored_node_with_tokens_hides_no_save(site, heals):  # noqa: F811
         shutil.rmtree(a.state.path)
     a.start(*flags)
     assert contents(a) == {"new": "text"}
+
+
+def test_no_quorum_is_recovered_from_a_disk_that_may_be_old(site):  # noqa: F811
+    (a,) = site.start("a")
+    power_off([a])
+    power_on(a, from_image=False)
+    words = "recover-quorum", str(a.path), "--state-dir", str(a.state.path)
+    refused = a.mount.cli(*words, check=False)
+    assert refused.returncode == 1 and "can show that it is current" in refused.stderr
+    assert a.state.config().generation.number == 1
