@@ -6,6 +6,7 @@ Invariants:
 """
 
 import contextlib
+import itertools
 import os
 
 import msgspec
@@ -22,7 +23,7 @@ from fs.storage.base import (
 )
 from fs.storage.object_metadata import MAX_VERSION, parse_metadata
 from fs.storage.owner import UNDECODABLE
-from fs.storage.store_size import topmost_keys
+from fs.storage.store_size import SMALL_NAMES, topmost_keys
 
 MARK_KEY = f"{OWNER_KEY}-mark"
 CLAIMED = "user.ckptfs.claimed"
@@ -82,6 +83,16 @@ def shows_cluster(store: ObjectStore, *, for_job: bool = False) -> bool:
             info = store.head(key)
             if (parse_metadata(info.meta, info.size).version or 0) >= MAX_VERSION:
                 return True
+    return False
+
+
+def may_be_cleaned(store: ObjectStore) -> bool:
+    """Returns whether the last change in the root of a directory store was a deletion, perhaps of the hidden folder."""
+    with contextlib.suppress(OSError, ValueError), os.scandir(root := _root_of(store)) as entries:
+        sample = itertools.islice(entries, SMALL_NAMES)
+        return os.stat(root).st_mtime_ns > max(
+            one.stat(follow_symlinks=False).st_ctime_ns for one in sample
+        )
     return False
 
 

@@ -13,12 +13,12 @@ import msgspec
 import trio
 
 from fs.errors import CkptfsError
-from fs.safety_times import term_of
+from fs.safety_times import WATCH_S, term_of
 from fs.storage.base import OWNER_KEY, KeyTaken, ObjectStore, StoreError
 from fs.storage.liveness import Silence
 from fs.storage.options import S3Options, open_store
 from fs.storage.owner import ClusterAddress, ListedNode, Owner, read_record
-from fs.storage.use_mark import read_mark, shows_cluster
+from fs.storage.use_mark import may_be_cleaned, read_mark, shows_cluster
 from fs.threads import run_in_thread
 from mount.config.settings import DEFAULT_NAME
 from mount.daemon.bootstrap import protocol
@@ -85,6 +85,10 @@ class OwnerWatch:
             )
         if record is None:
             is_used = await run_in_thread(shows_cluster, self.store, abandon_on_cancel=True)
+            if (
+                not is_used and self._unrenewed.watched_s < WATCH_S
+            ):  # live members notice it by then
+                is_used = await run_in_thread(may_be_cleaned, self.store, abandon_on_cancel=True)
             now = now._replace(is_used=is_used or bool(self._etag))
         address = now.address
         is_own = record is not None and record.id == now.cluster_id

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import subprocess
 import time
 from types import SimpleNamespace
 
@@ -19,7 +20,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import MAX_VERSION
 from fs.storage.owner import Owned, Owner, OwnerUnknown, read_owner
 from fs.storage.ownership import Ownership
-from fs.storage.use_mark import UseMark, write_mark
+from fs.storage.use_mark import UseMark, may_be_cleaned, write_mark
 from mount.run.claiming import claim as claims
 from mount.run.scheduler.step import find_step
 from mount.system.run_dir import RunDir
@@ -170,3 +171,20 @@ def test_an_emptied_directory_is_free_only_after_a_release(site, tmp_path, is_re
         trio.run(claim.release)
     shutil.rmtree(tmp_path / HIDDEN)
     assert site.mount() == (0 if is_released else TERM_S)
+
+
+def test_only_a_deletion_makes_a_directory_look_cleaned(tmp_path):
+    store, seen = DirectoryStore(str(tmp_path)), []
+    for step in (
+        "true",
+        f"mkdir {HIDDEN}",
+        "mkdir run",
+        "touch run/a b",
+        f"rmdir {HIDDEN}",
+        "mv b c",
+    ):
+        time.sleep(0.02)  # longer than a tick of the kernel's clock
+        subprocess.run(step.split(), cwd=tmp_path, check=True)
+        seen.append(may_be_cleaned(store))
+    assert seen == [False, False, False, False, True, False]
+    assert not may_be_cleaned(MemoryStore())
