@@ -810,6 +810,24 @@ class SeriesBook:
         save = None if series is None else series.history.current.get(label)
         return save is not None and save.is_complete
 
+    def lacks_lost_rank(self, path: str) -> bool:
+        """Returns whether a running job has saved at or below a path without a rank that has lost its node."""
+        below = f"{path}/".lstrip("/")
+        place = self.locate(below) or self.locate(path)
+        for name, series in self.series.items():
+            if not ((rank := series.silent_rank) and rank.was_away):
+                continue
+            is_above = any(home.startswith(below) for home in series.record.homes)
+            is_inside = (
+                place
+                and place.series == name
+                and not (place.group and self.is_complete(name, place.label))
+            )
+            savers = filter(None, (self.writers.get(one.id) for one in rank.savers))
+            if (is_above or is_inside) and not all(one.ended_ns for one in savers):
+                return True
+        return False
+
     def is_settled(self, path: str) -> bool:
         """Returns whether the keeper has nothing left to do at or below a path."""
         return (

@@ -34,6 +34,7 @@ from mount.protocol.answers import (
     StatesAnswer,
     StatusAnswer,
     UnsavedAnswer,
+    UnsavedReport,
     WaitAnswer,
 )
 from mount.protocol.errors import NoSuchFile
@@ -48,6 +49,7 @@ from mount.protocol.requests import (
     UploadsRequest,
     WaitRequest,
 )
+from replicator.writeback.cutting.withheld_saves import LACKS_RANK
 from replicator.writeback.durability import Durable
 from replicator.writeback.others.checkpoint_check import CONFIRM_S as COMMAND_S
 from replicator.writeback.others.object_check import OBJECTS_AT_ONCE
@@ -159,6 +161,9 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
         if not is_saved:
             answer = await summarize_unsaved(node, key, WaitAnswer)
             answer.timed_out = not answer.skipped_count
+            if not answer.unsaved and durability.differences.book.lacks_lost_rank(key):
+                report = UnsavedReport(key or ".", 0, 0, "unconfirmed", LACKS_RANK.reason)
+                answer.unsaved, answer.unsaved_count = [report], 1
             return _with_progress(node, answer, key)
         requeued = uploads.object_check.requeued  # another check may find a missing object first
         with trio.move_on_after(MANIFEST_S):
@@ -212,7 +217,9 @@ async def _wait_durable(durability: Durable, key: str) -> bool:
     while not await durability.has_skipped(key):
         with trio.move_on_after(POLL_S):
             await durability.publisher.wait_until(lambda: durability.is_saved(key))
-            if not _first_open_file(durability, key):
+            # A recovery may have set that save aside. Its job must not take it for durable.
+            lacks_rank = durability.differences.book.lacks_lost_rank(key)
+            if not (lacks_rank or _first_open_file(durability, key)):
                 return True
             await trio.sleep(WRITERS_POLL_S)
     return False

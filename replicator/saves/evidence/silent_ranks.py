@@ -111,10 +111,9 @@ class SilentRanks:
             is_only_late = False
             if away or now_ns - saves[0].first_ns > NOTICED_NS:
                 silent = set()  # without a loss by now, the rank is only idle
-            elif save is saves[0] and has_resumed:
-                silent = await self._site.find_silent(silent)  # a smaller job counts at once
-            elif save is saves[0] and not beside:
-                silent = set()  # the rules for any late rank keep this one from counting
+            elif save is saves[0] and (has_resumed or not beside):
+                # If the node answers, the job is smaller now, or the rules for any late rank apply.
+                silent = await self._site.find_silent(silent)
             elif len(saves) == 1 and any(map(series.overlaps, self._book.awaited)):
                 # Only for a wait: each part of each save would probe the nodes of all others.
                 is_only_late = not await self._site.find_silent(silent)

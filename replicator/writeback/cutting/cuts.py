@@ -35,6 +35,7 @@ from replicator.saves.site import Site
 from replicator.writeback.context import TransferContext
 from replicator.writeback.cutting.save_signs import (
     FIRST_S,
+    QUIET_S,
     SHORT_S,
     SaveSigns,
     is_complete,
@@ -208,6 +209,8 @@ class Cuts:
         is_saving = bool(signs.writing) or until_s > now_s
         if not awaited:
             until_s = max(until_s, signs.doubtful_until_s(unit.since_s, is_draining=is_draining))
+        elif signs.is_unjudged(unit.rhythm.weights_s):
+            until_s = max(until_s, now_s + QUIET_S)
         if self._differences.retention.promises.problem:  # then the cut would lack its deletions
             until_s = max(until_s, time_of(self._book.opened_ns) + MIN_PAUSE_S)
         if not signs.writing and until_s <= now_s:
@@ -218,8 +221,11 @@ class Cuts:
         if not self._must_force(name):
             # The store may have the only whole version of a file that a death has just closed.
             deadline_s = max(deadline_s, signs.torn_s + SHORT_S)
-        if not self.is_urgent(name) and signs.is_unjudged(unit.rhythm.weights_s - MIN_PAUSE_S):
-            deadline_s = max(deadline_s, unit.since_s + NOTICED_NS / 1e9)
+            # Only the keeper knows whether the save lacks a silent rank, so a user waits for it too.
+            if not is_draining and signs.is_unjudged(
+                min(unit.rhythm.weights_s, now_s - MIN_PAUSE_S)
+            ):
+                deadline_s = max(deadline_s, unit.since_s + NOTICED_NS / 1e9)
         if now_s < deadline_s:
             next_s = now_s + LOOK_S if signs.writing else until_s
             return CutChoice(max(min(next_s, deadline_s) - now_s, MIN_WAIT_S))

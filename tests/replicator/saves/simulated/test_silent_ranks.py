@@ -308,18 +308,13 @@ def test_an_idle_rank_on_a_healthy_node_is_not_awaited():
     play(story, "tracker")
 
 
-BEFORE_THE_LOSS = pytest.mark.xfail(
-    strict=True, reason="a wait forces the first such save into the store before the lease ends"
-)
-
-
 @pytest.mark.parametrize(
     ("layout", "is_cut", "steps"),
     [
         ("undeclared directories", True, [4]),
         ("directories", False, [4, 5]),
-        pytest.param("directories", True, [4], marks=[BEFORE_THE_LOSS, pytest.mark.long]),
-        pytest.param("fixed commit", True, [4], marks=[BEFORE_THE_LOSS, pytest.mark.long]),
+        pytest.param("directories", True, [4], marks=pytest.mark.long),
+        pytest.param("fixed commit", True, [4], marks=pytest.mark.long),
     ],
 )
 def test_a_wait_uploads_no_save_without_a_doubtful_rank(layout, is_cut, steps):
@@ -330,6 +325,46 @@ def test_a_wait_uploads_no_save_without_a_doubtful_rank(layout, is_cut, steps):
         answer = await job.nodes[0].ask("wait", "run", timeout_s=15.0)
         assert changed(job.in_store(), job.stored) == []
         assert answer.timed_out
+
+    play(story, layout)
+
+
+@pytest.mark.parametrize(
+    ("layout", "pause_s"), cases(LAYOUTS, (0, 3), default=[("fixed commit", 0)])
+)
+def test_a_wait_keeps_the_whole_save_before_a_lease_ends(layout, pause_s):
+    async def story(job, node):
+        node.cut()
+        await job.save([4], pause_s=pause_s)
+        answer = await job.nodes[0].ask("wait", "run", timeout_s=15.0)
+        assert changed(job.in_store(), job.stored) == []
+        assert answer.timed_out and answer.unsaved
+
+    play(story, layout)
+
+
+def test_a_wait_ends_for_a_whole_save_and_after_the_job():
+    async def story(job, node):
+        async def has_timed_out(path):
+            return (await job.nodes[0].ask("wait", path, timeout_s=5.0)).timed_out
+
+        node.cut()
+        await job.save([4], pause_s=30)
+        assert await has_timed_out("run")
+        assert not await has_timed_out("run/step_3")
+        await job.play("!kill 1:!kill")
+        assert not await has_timed_out("run")
+        assert job.in_store()["run/latest"] == b"step_3"
+
+    play(story, "tracker")
+
+
+@pytest.mark.parametrize("layout", mostly_long(["tracker", "fixed commit"], "fixed commit"))
+def test_a_wait_ends_beside_a_late_rank_that_answers(layout):
+    async def story(job, node):
+        await job.save([4], pause_s=0)
+        assert not (await job.nodes[0].ask("wait", "run", timeout_s=5.0)).timed_out
+        assert (await tree_of(job.nodes[0])).items() <= job.in_store().items()
 
     play(story, layout)
 
