@@ -87,12 +87,13 @@ def shows_cluster(store: ObjectStore, *, for_job: bool = False) -> bool:
 
 
 def may_be_cleaned(store: ObjectStore) -> bool:
-    """Returns whether the last change in the root of a directory store was a deletion, perhaps of the hidden folder."""
+    """Returns whether the last change in the root of a directory store may be the deletion of its hidden folder."""
     with contextlib.suppress(OSError, ValueError), os.scandir(root := _root_of(store)) as entries:
         sample = itertools.islice(entries, SMALL_NAMES)
-        return os.stat(root).st_mtime_ns > max(
-            one.stat(follow_symlinks=False).st_ctime_ns for one in sample
-        )
+        newest_ns = max(entry.stat(follow_symlinks=False).st_ctime_ns for entry in sample)
+        root_ns = os.stat(root).st_mtime_ns
+        is_coarse = root_ns % 10**9 == 0  # Lustre has whole seconds
+        return root_ns >= newest_ns if is_coarse else root_ns > newest_ns
     return False
 
 
