@@ -293,11 +293,9 @@ class Ownership:
     def _require_free(self, prefix: str, *, has_claim: bool = True) -> None:
         with contextlib.suppress(StoreRefused):  # for example, the key is too long
             if (owner := self._read(prefix)[0]) is not None and not owner.released:
-                url, info = (
-                    self._store.url(prefix).rstrip("/"),
-                    self._store.head(prefix + OWNER_KEY),
-                )
-                self._require_gone(url, owner, info.modified_ns, has_claim=has_claim)
+                url = self._store.url(prefix).rstrip("/")
+                modified_ns = self._store.head(prefix + OWNER_KEY).modified_ns
+                self._require_gone(url, owner, modified_ns, has_claim=has_claim)
 
     def _require_gone(
         self, url: str, owner: Owner | None, modified_ns: int, *, has_claim: bool

@@ -105,7 +105,9 @@ def accept_store(store: str, node_folder: Path | None = None, *, is_job: bool = 
                 f"store {store}: not the directory that this machine has used before; mount its filesystem, "
                 f"or {_how_to_forget(notes)}"
             )
-    for note in [notes[is_job]] * (now.mountpoint != "/") + notes[2:]:
+    of_mounts, of_jobs, *of_node = notes
+    of_machine = [] if now.mountpoint == "/" else [of_jobs if is_job else of_mounts]
+    for note in of_machine + of_node:
         with contextlib.suppress(OSError):
             note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             note.write_text(json.dumps(now))
@@ -135,7 +137,8 @@ def _read_note(note: Path) -> StoreLocation | None:
 
 
 def _how_to_forget(notes: list[Path]) -> str:
-    return f"if you have replaced the store on purpose: rm -f {shlex.join(map(str, filter(os.path.exists, notes)))}"
+    paths = shlex.join(str(note) for note in notes if os.path.exists(note))
+    return f"if you have replaced the store on purpose: rm -f {paths}"
 
 
 def fstab_mountpoints() -> list[str]:

@@ -122,10 +122,8 @@ class DirectoryStore:
                 path = parent / OWNER_KEY
                 if path.parent.lstat().st_uid in trusted and stat.S_ISREG(path.lstat().st_mode):
                     with path.open("rb") as file:
-                        records[f"file://{parent}"] = (
-                            file.read(OWNER_BYTES),
-                            path.stat().st_mtime_ns,
-                        )
+                        data = file.read(OWNER_BYTES)
+                    records[f"file://{parent}"] = data, path.stat().st_mtime_ns
         return records
 
     # whole objects

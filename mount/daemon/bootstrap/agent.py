@@ -53,9 +53,7 @@ log = logging.getLogger("ckptfs.bootstrap")
 ROUND_S, BUSY_ROUND_S, RETRY_S = 3.0, 0.1, 1.0
 MIN_LEASE_S = 5  # longer than an election
 QUORUM_WAIT_S = 120.0  # at a start without files: the other members may be booting
-STORE_WAIT_S = (
-    10.0  # then the node starts without a look at the store, as its cluster works without
-)
+STORE_WAIT_S = 10.0  # then the node starts without a look at the store
 ENTRY_WAIT_S = 30.0  # then the mount continues, and the node becomes a member later
 LOST_AFTER_S = 5.0
 LEAVE_S = 6.0
