@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from fs import presence
 from fs.mount_table import FUSE_TYPE, MountInfo, mount_infos, mount_unit, unescape
 from fs.storage.base import HIDDEN, StoreRefused
 from fs.syscalls import libc
@@ -100,7 +101,8 @@ def accept_store(store: str, node_folder: Path | None = None, *, is_job: bool = 
             is_other = (before.kind, before.ino) != (now.kind, now.ino)
         else:  # a container can get the host's empty mountpoint as its volume
             is_other = before.kind != now.kind and now.mountpoint == os.path.realpath(store)
-        if is_other and before.mountpoint == now.mountpoint and not Path(store, HIDDEN).exists():
+        is_in_place = before.mountpoint == now.mountpoint
+        if is_other and is_in_place and not presence.exists(Path(store, HIDDEN)):
             raise StoreRefused(
                 f"store {store}: not the directory that this machine has used before; mount its filesystem, "
                 f"or {_how_to_forget(notes)}"
