@@ -205,6 +205,8 @@ class EtcdServer:
         elif path == "/lease/keepalive" and lease in self._leases:
             self._leases[lease] = self._leases[lease][0], trio.current_time()
             answer = {"TTL": self._leases[lease][0]}
+        elif path == "/maintenance/status":
+            answer = {"raftIndex": self.model.revision}
         elif path == "/lease/revoke":
             self._revoke(lease)
         elif path == "/kv/compaction":
