@@ -49,7 +49,8 @@ def test_a_slow_answer_does_not_hold_up_the_next_file():
 
 def test_files_end_one_after_the_other():
     first, second, third = ends_of_files(3, {})
-    assert first + 3 < second < third - 3
+    # parts end in rounds of a second, within which trio chooses the order at random
+    assert round(second - first) >= 3 and round(third - second) >= 3
     assert third < 3 * PARTS / TRANSFERS + 1
 
 
