@@ -458,7 +458,7 @@ class SeriesBook:
         self.unchecked: set[KeptSeries] = set()  # they wait for that
         self.damaged: dict[str, DamagedSave] = {}  # by series
         self.half_copied: set[str] = set()  # keys (replicator.writeback.others.unfinished_copies)
-        self.awaited: list[str] = []  # paths for which `ckptfs wait` is running
+        self.awaited_paths: list[str] = []  # for which `ckptfs wait` is running
         self.wakeup = Signal()
         self.progress = Signal()
         self.is_open = False  # the keeper runs, and has read its records
@@ -809,6 +809,15 @@ class SeriesBook:
         series = self.named(name)
         save = None if series is None else series.history.current.get(label)
         return save is not None and save.is_complete
+
+    @contextlib.contextmanager
+    def awaiting(self, path: str) -> Iterator[None]:
+        """Notes that a user waits for a path during the block."""
+        self.awaited_paths.append(path)
+        try:
+            yield
+        finally:
+            self.awaited_paths.remove(path)
 
     def lacks_lost_rank(self, path: str) -> bool:
         """Returns whether a running job has saved at or below a path without a rank that has lost its node."""

@@ -149,15 +149,10 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
     deadline_s = trio.current_time() + timeout_s
     while True:
         is_saved = False
-        awaited = durability.publisher.schedule.awaited
-        awaited.append(key)
-        if durability.publisher.differences.outputs:  # they no longer wait for their intervals
-            durability.publisher.reconsider()
-        try:
-            with trio.move_on_at(deadline_s):
-                is_saved = await _wait_durable(durability, key)
-        finally:
-            awaited.remove(key)
+        with durability.publisher.schedule.book.awaiting(key), trio.move_on_at(deadline_s):
+            if durability.publisher.differences.outputs:  # they no longer wait for their intervals
+                durability.publisher.reconsider()
+            is_saved = await _wait_durable(durability, key)
         if not is_saved:
             answer = await summarize_unsaved(node, key, WaitAnswer)
             answer.timed_out = not answer.skipped_count

@@ -114,7 +114,7 @@ class SilentRanks:
             elif save is saves[0] and (has_resumed or not beside):
                 # If the node answers, the job is smaller now, or the rules for any late rank apply.
                 silent = await self._site.find_silent(silent)
-            elif len(saves) == 1 and any(map(series.overlaps, self._book.awaited)):
+            elif len(saves) == 1 and any(map(series.overlaps, self._book.awaited_paths)):
                 # Only for a wait: each part of each save would probe the nodes of all others.
                 is_only_late = not await self._site.find_silent(silent)
             if suspects := away or [one for one in owing if one.id[0] in silent]:

@@ -66,7 +66,7 @@ class Schedule:
         self._is_directory = is_directory
         self.policy = policy
         self.draining = False
-        self.awaited = self.book.awaited
+        self.awaited = self.book.awaited_paths
         self.has_memory_pressure = False
         self.has_room_left = False  # the pressure is only a forecast
         self.overrides = Overrides(index)

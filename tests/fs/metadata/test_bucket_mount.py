@@ -100,13 +100,13 @@ def test_only_ls_l_sends_a_request_for_each_file(make_mount: MakeMount, large: P
     for step in range(30):
         DirectoryStore(str(large)).put(f"step_{step:02}/last", b"shard99", symlink)
     mount = mounted(make_mount, large)
-    at_start = requests(mount)  # the search for other mounts below this one
+    at_start = requests(mount)  # the search for other owners
     assert sh("find . | wc -l", mount.path).strip() == "3061"
     assert sh("find . -type f | wc -l", mount.path).strip() == "3000"
     assert sh("find . -type l | wc -l", mount.path).strip() == "30"
     sent = requests(mount)
     assert (sent - at_start)["list"] <= 32
-    assert sent["head"] <= 30 + 30  # directories and symlinks
+    assert (sent - at_start)["head"] <= 30 + 30  # directories and symlinks
 
     assert os.stat(mount.path / "step_13/shard42").st_size == 42
     assert (requests(mount) - sent) == {"head": 1}

@@ -15,7 +15,11 @@ MUTATORS = {
     *("add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove"),
     *("reverse", "setdefault", "sort", "update", "difference_update", "intersection_update"),
 }
-NAMESAKES = {"mount/node/elected/keeper.py: answer.kept"}  # fields of other classes
+# fields of other classes
+NAMESAKES = {
+    "mount/node/elected/keeper.py: answer.kept",
+    "mount/node/elected/publisher.py: answer.progress",
+}
 
 
 def is_state(node: ast.expr, aliases: set[str]) -> bool:
