@@ -192,7 +192,7 @@ class Enrolment(NamedTuple):
             state.update(quota_bytes=quota_bytes)
 
     def _require_current_disk(self, loaded: LoadedSettings) -> None:
-        """Deletes an outdated database in a cluster that does not heal. In the others, the agent does that."""
+        """Refuses or deletes an outdated database in a cluster that does not heal. Raises CkptfsError."""
         config = self.state.config()
         if config.shared.get("heals", True) or not self.state.has_etcd_data():
             return

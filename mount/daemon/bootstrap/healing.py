@@ -154,9 +154,8 @@ class Healer:
         if (nodes := self._nodes()) != self._listed() or self._has_failed:
             return waited_s >= (LOOK_S if self._has_failed else LOOK_S / 2)
         if self._watch.store.limits.cheap_heads:
-            return (
-                waited_s >= LOOK_S
-            )  # a directory may show nothing else once its record is deleted
+            # without its record, a directory may look unused to a new node
+            return waited_s >= LOOK_S
         is_first = next(node for node in nodes if node.is_member).id == self._me().id
         return waited_s >= (RENEW_S if is_first else 2 * RENEW_S)
 

@@ -85,9 +85,8 @@ class OwnerWatch:
             )
         if record is None:
             is_used = await run_in_thread(shows_cluster, self.store, abandon_on_cancel=True)
-            if (
-                not is_used and self._unrenewed.watched_s < WATCH_S
-            ):  # live members notice it by then
+            # live members write a deleted record again within this time
+            if not is_used and self._unrenewed.watched_s < WATCH_S:
                 is_used = await run_in_thread(may_be_cleaned, self.store, abandon_on_cancel=True)
             now = now._replace(is_used=is_used or bool(self._etag))
         address = now.address

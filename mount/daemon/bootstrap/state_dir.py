@@ -227,7 +227,7 @@ class StateDir:
         return any(snapshots.glob("*.snap")) and not any(snapshots.glob("*.snap.db"))
 
     def erase_etcd_data(self) -> None:
-        """Deletes the data of a member that its cluster has removed."""
+        """Deletes the data of a member that is outdated, or that its cluster has removed."""
         # first, so that a part of it is not taken for a copy
         self.update(member_id=0, may_be_old=False)
         _remove([self.etcd_data])
