@@ -220,6 +220,13 @@ class Membership:
             await self._etcd.txn(Txn().put(node_key(self._node), encode(record), self.lease))
             self._published, self._published_s = record, now_s
 
+    async def reaches_etcd(self, within_s: float) -> bool:
+        """Returns whether etcd answers now. The lease outlasts the link by some seconds."""
+        with trio.move_on_after(within_s), contextlib.suppress(EtcdError):
+            await self._etcd.get(node_key(self._node))
+            return self.has_valid_lease
+        return False
+
     def note_missing_record(self) -> None:
         """Notes that etcd lacks this node's record, so that the lease counts for nothing until the next renewal."""
         self._published, self._valid_until_s = None, 0.0

@@ -241,6 +241,9 @@ class LocalSite:
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         return set()
 
+    async def find_cut_off(self, arenas: Collection[int]) -> set[int]:
+        return set()
+
     def away_ns(self, arena: int) -> int:
         return 0
 

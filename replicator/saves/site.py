@@ -115,6 +115,9 @@ class Site(Protocol):
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         """Returns those arenas that do not answer, and whose loss is still to be handled."""
 
+    async def find_cut_off(self, arenas: Collection[int]) -> set[int]:
+        """Like `find_silent`, but also returns those that answer, and cannot save because they lack etcd."""
+
     def away_ns(self, arena: int) -> int:
         """Returns when an arena was last without a lease; 0 if this keeper has not seen that."""
 

@@ -155,6 +155,8 @@ class ClusterReplicas:
                 case messages.ArrivedChecksum(number, version, offset):
                     sources, ino = core.open_files.arena.sources, core.index.node_ids.node(number)
                     return sources.checksums_of(ino, version).get(offset, b"")
+                case messages.ReachesEtcd():
+                    return await membership.reaches_etcd(PROBE_S)
                 case messages.Poll():
                     if uploader is None:
                         raise messages.Refused("this node has no store", retry=True)

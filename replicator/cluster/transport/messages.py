@@ -372,6 +372,10 @@ class ArrivedChecksum(Message, frozen=True, tag=31):
     offset: _Size
 
 
+class ReachesEtcd(Message, frozen=True, tag=32):
+    """Asks whether the receiver can read from etcd now, so that its processes can save."""
+
+
 # Each is answered by a Chunk with one value in msgpack.
 Question = (
     PreviousRequest
@@ -383,6 +387,7 @@ Question = (
     | CopySynced
     | PiecesRequest
     | ArrivedChecksum
+    | ReachesEtcd
 )
 AnyMessage = (
     Hello | Refusal | Done | Describe | Description | Fetch | Chunk

@@ -27,7 +27,7 @@ from fs.checkpoints.records import (
 )
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.storage.base import StoreError
-from fs.threads import Signal, in_slices
+from fs.threads import Signal, for_each, in_slices, run_in_thread
 from fs.writers.journal import RECENT_DEATH_NS
 from replicator.cluster.etcd import RETRY_S, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.cluster.membership import Membership
@@ -36,6 +36,7 @@ from replicator.cluster.names.origins import Origin
 from replicator.cluster.names.records import Record
 from replicator.cluster.names.versions import arena_of, closed_ns
 from replicator.cluster.schema import node_key
+from replicator.cluster.transport.messages import ReachesEtcd
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey
 from replicator.replicas.locations import ReplicaCounts, ReplicaLocations
 from replicator.replicas.placement import ReplicaSet, relevant_fields
@@ -45,7 +46,7 @@ from replicator.saves.cluster.dead_nodes import DeadNode, note_departures
 from replicator.saves.cluster.held_names import with_names
 from replicator.saves.cluster.keys import ENDED, MEMBERS, WRITING, Hold, value_of
 from replicator.saves.cluster.large_records import LargeRecords
-from replicator.saves.cluster.losses import KnownMembers, Losses
+from replicator.saves.cluster.losses import PROBES_AT_ONCE, KnownMembers, Losses
 from replicator.saves.cluster.orders import HoldOrders
 from replicator.saves.cluster.vacancies import Vacancies
 from replicator.saves.cluster.writer_records import WriterRecords
@@ -253,6 +254,19 @@ class ClusterSite:
         if arena not in self.losses.known and arena not in self._live:
             return [Ending(arena, NO_TIME, has_died=False)]
         return self._endings.get(arena, [])
+
+    async def find_cut_off(self, arenas: Collection[int]) -> set[int]:
+        cut_off = await self.find_silent(arenas)
+
+        async def ask(arena: int) -> None:
+            cut_off.add(arena)
+            with contextlib.suppress(KeyError, StoreError):  # it has lost its lease, or its link
+                question = partial(self._peers.ask, self._live[arena], ReachesEtcd(), bool)
+                if await run_in_thread(question, abandon_on_cancel=True):
+                    cut_off.discard(arena)
+
+        await for_each(sorted({*arenas} - cut_off - {self._own.arena}), ask, PROBES_AT_ONCE)
+        return cut_off
 
     def away_ns(self, arena: int) -> int:
         return self._joined_ns.get(arena, self._metadata.now_ns())

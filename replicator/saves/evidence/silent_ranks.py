@@ -112,11 +112,11 @@ class SilentRanks:
             if away or now_ns - saves[0].first_ns > NOTICED_NS:
                 silent = set()  # without a loss by now, the rank is only idle
             elif save is saves[0] and (has_resumed or not beside):
-                # If the node answers, the job is smaller now, or the rules for any late rank apply.
-                silent = await self._site.find_silent(silent)
+                # If the node can save, the job is smaller now, or the rules for any late rank apply.
+                silent = await self._site.find_cut_off(silent)
             elif len(saves) == 1 and any(map(series.overlaps, self._book.awaited_paths)):
                 # Only for a wait: each part of each save would probe the nodes of all others.
-                is_only_late = not await self._site.find_silent(silent)
+                is_only_late = not await self._site.find_cut_off(silent)
             if suspects := away or [one for one in owing if one.id[0] in silent]:
                 key = shards[-1].key
                 found[save] = SilentRank(

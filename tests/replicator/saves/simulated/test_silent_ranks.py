@@ -369,16 +369,16 @@ def test_a_wait_ends_beside_a_late_rank_that_answers(layout):
     play(story, layout)
 
 
-@pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="a node that answers counts as late until its lease ends")
-def test_a_wait_keeps_the_whole_save_beside_a_node_without_etcd():
+@pytest.mark.parametrize("pause_s", mostly_long([0, 2, 5], 2))
+@pytest.mark.parametrize("layout", mostly_long(["fixed commit", "tracker"], "fixed commit"))
+def test_a_wait_keeps_the_whole_save_beside_a_node_without_etcd(layout, pause_s):
     async def story(job, node):
         node.cut(ETCD)
-        await job.save([4], pause_s=2)
+        await job.save([4], pause_s=pause_s)
         await job.nodes[0].ask("wait", "run", timeout_s=15.0)
         assert changed(job.in_store(), job.stored) == []
 
-    play(story, "fixed commit")
+    play(story, layout)
 
 
 def test_a_wait_lets_no_save_count_before_the_loss_shows():
