@@ -548,6 +548,13 @@ class SaveHistory:
         model = self._shape_by_name(before, usual)
         return sorted(missing_roles(shape, [model], ranks=1 if save.is_complete else None))
 
+    def usual_files(self, save: Save) -> list[SavedFile]:
+        """Returns the files of a save, and the small ones of the job's habit beside fixed names."""
+        before = self.predecessor_of(save)
+        names = {*before.habit.names, *before.names} if before else set()
+        files = save.listing.files if self.current.get(save.label) is save else save.written
+        return [file for key, file in files.items() if self.name_of(key) in names]
+
     def stale_names(self, accepted_ns: int) -> list[str]:
         """Returns the usual fixed names that the last save has not replaced, unless a user has waited for it."""
         save = self.current.get("") if self.is_fixed else None

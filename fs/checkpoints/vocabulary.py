@@ -17,6 +17,7 @@ SAVE_WORD = any_word("checkpoint|ckpt")
 _SAMPLES = any_word("samples?|images|imgs|plots|preds|predictions|generations|generated|rollouts")
 _REPORT = any_word("eval|results?|metrics|trace|profile")
 _OPTIMIZER = re.compile(r"(?<![a-z])opt(?:ims?|imi[sz]ers?|_state)?(?![a-z-])[^/]*/?$", re.I)
+_MARKER = re.compile(r"done|success|commit|complete|finish|ready|meta|manifest", re.IGNORECASE)
 _MEDIA = re.compile(
     r".*\.(?:png|jpe?g|gif|webp|bmp|svg|pdf|html|mp[34]|webm|wav|flac)", re.IGNORECASE
 )
@@ -63,6 +64,10 @@ def is_log(key: str) -> bool:
 def is_tracker(key: str) -> bool:
     """Returns whether a pointer with this name means the newest save. `last.ckpt` may also be a save itself."""
     return TRACKERS.fullmatch(posixpath.basename(key).lower()) is not None and not is_log(key)
+
+
+def is_named_like_marker(key: str) -> bool:
+    return _MARKER.search(posixpath.basename(key)) is not None
 
 
 def is_result(key: str) -> bool:

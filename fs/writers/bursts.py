@@ -165,11 +165,11 @@ def under_final_names(writes: Iterable[Write]) -> list[Write]:
             positions[result.key] = position
             if result.kind in (Kind.DELETE, Kind.MOVE):
                 del positions[result.key]
-    shapes = Counter(map(_shape_of, staged.values()))
+    shapes = Counter(map(name_shape, staged.values()))
     roles = Counter(write.role for write in placed.values())
 
     def is_unfinished(write: Write) -> bool:
-        is_random = roles[write.role] == 1 and shapes[_shape_of(write.key)] > 1
+        is_random = roles[write.role] == 1 and shapes[name_shape(write.key)] > 1
         return is_staged(write.key) or (not write.source and (write.role in staged or is_random))
 
     return without_locks(
@@ -216,7 +216,7 @@ def outlasts_saves(write: Write, writes: Sequence[Write], group_of: GroupOf) -> 
     return is_early and all(one.is_open for one in writes if one.role == write.role)
 
 
-def _shape_of(key: str) -> tuple[str, str, int]:
+def name_shape(key: str) -> tuple[str, str, int]:
     """Returns what the random names of mkstemp have in common: step_4/tmpk2x_qz7w and step_5/tmpw9rjj0ly."""
     directory, name = posixpath.split(key)
     return role_in_job(directory), name[:3], len(name)

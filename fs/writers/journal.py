@@ -27,7 +27,7 @@ from fs.checkpoints.records import Ending, replace
 from fs.metadata.database import Index
 from fs.types import InodeNumber, Source
 from fs.writers.bursts import saves_of
-from fs.writers.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
+from fs.writers.writes import NODE_LOST, SECOND_NS, FileRead, Kind, Write, Writer, role_in_job
 
 NOTE = "writer:"
 MOUNTED = "mounted"  # the name of a row that only a killed mount leaves behind
@@ -188,11 +188,10 @@ class Journal:
         if process.is_shared:
             self._write_row(process, 0, process.writer)
 
-    def note_handlers(self, number: int, handled: int) -> None:
-        """Adds to the signals that a process handles. A handler may remove itself before it saves."""
-        process = self._processes.get(number)
-        if process is not None and handled & ~process.writer.handled:
-            self._update(process, handled=handled | process.writer.handled)
+    def note_launchers(self, number: int, launchers: tuple[int, ...]) -> None:
+        """Notes the ids of the job that a process belongs to."""
+        if launchers and (process := self._processes.get(number)) is not None:
+            self._update(process, launchers=launchers)
 
     def note_edit(self, edit: Write, *, is_open: bool) -> None:
         """Notes that a process opens or closes weights that it may change in place."""
@@ -312,6 +311,8 @@ class Journal:
         is_helper = parent is not None and parent.is_shared and len(process.writes) < MIN_WRITES
         if write.kind is Kind.MOVE and write.key.endswith("/"):
             return True  # replicator.writeback.switching.moves repeats it in the store
+        if process.writer.launchers and _rewrites_state(process.writes.values(), write):
+            return True  # the driver of a job records each checkpoint of its workers
         return bool(
             _is_about_weights(write) or process.writer.loaded or is_helper or recognise(write.key)
         )
@@ -440,6 +441,13 @@ def _is_mere_editor(process: _Process) -> bool:
 
 def _is_about_weights(write: Write) -> bool:
     return kind_of(write.key, write.size, in_save=True) is WEIGHTS
+
+
+def _rewrites_state(writes: Iterable[Write], write: Write) -> bool:
+    """Returns whether a process replaces a file that it has itself written a while ago."""
+    until_ns = write.began_ns - SECOND_NS
+    earlier = (one for one in writes if one.key == write.key and one.ended_ns < until_ns)
+    return write.replaced_ns is not None and any(earlier)
 
 
 def _may_be_of_rank(key: str) -> bool:

@@ -86,6 +86,10 @@ class KnownWriters:
     def arenas(self) -> set[int]:
         return {arena for arena, _ in self._rows}
 
+    def of_user(self, uid: int) -> list[Writer]:
+        rows = self._rows.items()
+        return self._all(one for one, own in rows if own.writer and own.writer.uid == uid)
+
     def of_arena(self, arena: int) -> list[Writer]:
         return self._all(writer_id for writer_id in self._rows if writer_id[0] == arena)
 

@@ -24,14 +24,6 @@ WriterId = tuple[int, int]  # the arena, and a number in it
 GroupOf = Callable[[str], Group | None]  # returns the named checkpoint of a key
 SECOND_NS = 10**9
 NODE_LOST = -1  # in place of an exit status
-_CRASHES = (
-    signal.SIGKILL,
-    signal.SIGSEGV,
-    signal.SIGBUS,
-    signal.SIGABRT,
-    signal.SIGILL,
-    signal.SIGFPE,
-)
 
 
 class Kind(enum.IntEnum):
@@ -111,7 +103,7 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     """A process. *status*: as wait(2) returns it, or NODE_LOST; 0 also if it runs, or if its status is unknown.
 
     *ended_ns*: 0 while it runs. *loaded*: weights that it has read, or whose entries were dropped; one for each role.
-    *handled*: the signals for which it has had a handler; bit 0 is signal 1.
+    *launchers*: hashes of the ids that Slurm, torchrun and others have given its job (fs.writers.launchers).
     """
 
     id: WriterId
@@ -124,12 +116,13 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     loaded: tuple[str, ...] = ()
     writes: tuple[Write, ...] = ()
     uid: int = 0
-    handled: int = 0
+    _unused: int = 0  # stored rows have a value here
     reads: tuple[FileRead, ...] = ()  # one for each role
     is_status_unknown: bool = False
     edits: tuple[Write, ...] = ()  # weights of a save that it has open to change them in place
     # the last files that it has opened to change them, or renamed without an entry; with their mtimes before (0: empty)
     changed: tuple[tuple[InodeNumber, int], ...] = ()
+    launchers: tuple[int, ...] = ()
 
     @property
     def has_died(self) -> bool:
@@ -138,14 +131,6 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
     @property
     def has_ended_well(self) -> bool:
         return bool(self.ended_ns) and not self.has_died and not self.is_status_unknown
-
-    @property
-    def has_died_suddenly(self) -> bool:
-        """Whether no handler can have saved. One of SIGTERM may do so, and then raise the signal again."""
-        number = self.status & 0x7F
-        if self.status == NODE_LOST or number in _CRASHES:
-            return True
-        return bool(number) and not self.handled & (1 << (number - 1))
 
     @property
     def active_ns(self) -> int:

@@ -156,6 +156,7 @@ class KeptSeries:
     # 4. Its job dies, and a recovery follows.
     deaths: dict[Ending, str] = field(default_factory=dict)  # still to be handled, with causes
     awaits_parent: bool = False  # its recovery waits for a job that goes on, so no first look does
+    is_wanted: bool = False  # a process has looked for it since the last death
     grace_until_s: float = -math.inf  # until then, a recovery waits for the end of a running save
     recovered_s: float = -math.inf  # the end of its last recovery; infinite while one runs
     foreign_plans: list[Restoration] = field(default_factory=list)  # recoveries of other series
@@ -201,7 +202,7 @@ class KeptSeries:
     # 2. saves
 
     def note_begun(self, mtime_ns: int) -> None:
-        """Weights have followed a small file of that time."""
+        """Its save has gone on after a file of that time."""
         self.begun_ns = mtime_ns
 
     def accept(self, now_ns: int) -> None:
@@ -274,7 +275,9 @@ class KeptSeries:
 
     def note_forced_cut(self) -> None:
         """Its files were uploaded without a pause of the job, or while RAM was short."""
-        self.lacks_pauses = True
+        if not self.lacks_pauses:
+            self.lacks_pauses = True
+            self.wake()
 
     def begin_recording(self) -> None:
         """Its objects or its record have changed, so the manifest may be out of date."""
@@ -327,6 +330,13 @@ class KeptSeries:
     def note_endings(self, endings: Iterable[Ending], cause: str) -> None:
         """Processes or arenas have ended, so it may need a recovery."""
         self.deaths |= dict.fromkeys(endings, cause)
+        self.is_wanted = False
+
+    def note_look(self) -> None:
+        """A process wants to resume, so its recovery no longer waits for other jobs to die too."""
+        if self.deaths and not self.is_wanted:
+            self.is_wanted = True
+            self.wake()
 
     def dismiss_endings(self, endings: Collection[Ending]) -> None:
         """These ends need no recovery any more: it is done or given up, or the node has returned."""

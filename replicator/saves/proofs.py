@@ -14,13 +14,13 @@ from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import SavedFile, WholeSave, replace
 from fs.checkpoints.save import DELETED, UNSEEN, Save
+from fs.checkpoints.vocabulary import is_named_like_marker
 from fs.metadata.paths import directory_of
 from fs.storage.manifests import Manifest
 from fs.writers.writes import Writer, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.deaths import Deaths
 from replicator.saves.evidence.late_parts import other_parts
-from replicator.saves.evidence.outputs import is_named_like_marker
 from replicator.saves.site import Names, StoreSide
 
 MAX_BESIDE = SAMPLES = 64

@@ -31,7 +31,7 @@ from fs.writers.journal import MAX_WRITES
 from fs.writers.writes import role_in_job
 from replicator.saves.batches import in_batches, is_true_of_all, keep_if
 from replicator.saves.book import KeptSeries, SeriesBook
-from replicator.saves.evidence.begun_saves import note_begun_save
+from replicator.saves.evidence.begun_saves import note_begun_save, note_divided_save
 from replicator.saves.evidence.companions import Companions
 from replicator.saves.evidence.damaged_saves import without_damaged
 from replicator.saves.evidence.deaths import Deaths
@@ -75,7 +75,7 @@ class Reviewer:
         self._reader = SeriesReader(book, names, site, store)
         self._companions = Companions(book, names)
         self.last_saves = LastSaves(
-            book, names, site, store, self._reader, self.is_lost, self.deaths.is_running
+            book, names, site, store, self._reader, self.is_lost, self.deaths
         )
         self._declared = DeclaredSaves(book, names, site, self.deaths, self.last_saves)
         self._silent_ranks = SilentRanks(book, names, site)
@@ -91,6 +91,7 @@ class Reviewer:
             series.wake_early_parts()
         await self._note_outlived(series)
         note_begun_save(self._book, series)
+        note_divided_save(series, self.is_stored)
         await self._release_if_unused(series)
         await self._choose_targets(series)
         if self._store is not None:
@@ -140,7 +141,7 @@ class Reviewer:
             finished,
             declared,
             pruned_saves(series, self._book, now_ns),
-            mixed_saves(series, self._book),
+            self._warned_of(series) | mixed_saves(series, self._book),
         )
         if len(series.inos) > THREAD_FILES:
             await run_in_thread(history.judge, facts)
@@ -148,6 +149,16 @@ class Reviewer:
             history.judge(facts)
         series.note_judged(self._silent_ranks.of_newest(series, lacking), now_ns)
         self.proofs.review(series)
+
+    def _warned_of(self, series: KeptSeries) -> dict[Save, str]:
+        """Returns the newest save if a warning offers its rollback. Its predecessor stays for as long."""
+        files = [one.file for one in self._book.notes.refusals if one.file and not one.is_torn]
+        return {
+            save: "its job has failed, and may not have finished it"
+            for save in series.history.saves[-1:]
+            if any(save.written.get(file.key) == file for file in files)
+            and series.history.missing_names(save)
+        }
 
     def _forget_learned(self, series: KeptSeries, listings: dict[str, SaveListing]) -> None:
         """Takes adapter_1.pt and adapter_2.pt out of the saves of fixed names, once they are a series."""

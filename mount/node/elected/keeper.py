@@ -73,6 +73,9 @@ async def recovered(node: Node, request: RecoveredRequest, job: Job) -> Answer |
     keeper, key = _keeper(node), key_of(request.path)
     await keeper.until_reviewed(key)
     found = {series for series in keeper.book.series.values() if series.overlaps(key)}
+    for series in found:
+        series.note_look()
+    await keeper.until_current(found)
     whole = await keeper.find_whole(found) if request.grace_s else set()
     suspects = set() if node.cluster is None else node.cluster.replicas.site.losses.without_lease()
     if await _is_pending(keeper, found, whole, suspects):
@@ -86,6 +89,8 @@ async def look(node: Node, request: LookRequest, job: Job) -> LookAnswer:
     """Says whether a job finds a whole save in a directory."""
     keeper, directory = _keeper(node), f"{key_of(request.path)}/".lstrip("/")
     found = await keeper.seen_in(directory)
+    for series in found:
+        series.note_look()
     if found & keeper.awaiting_store:
         return LookAnswer(is_pending=True, is_certain=True)
     await keeper.until_current(found)

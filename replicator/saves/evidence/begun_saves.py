@@ -1,18 +1,37 @@
-"""Follows a save under fixed names that begins with a small file: state.json, and then last.pt.
+"""Tells a new mount, through the mark of a series, that a save has gone on after the files that the store has.
 
-The store has that file long before the weights. So the mark of the series tells a new mount that they were begun.
+That is the proof that its rest is lost. Without it, model.pt beside an old optim.pt may be a final model, and a new
+state.json beside old weights may be an edit.
 
-Invariant: a file counts only if its writer, or a fork of it, has gone on to the weights, so an edit by a user stays.
+Invariant: a small file counts only if its writer, or a fork of it, has gone on to the weights.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from fs.checkpoints.habit import opening_files
 from fs.checkpoints.records import SavedFile
-from fs.writers.writes import Write, role_in_job
+from fs.writers.writes import SECOND_NS, Write, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.jobs import HELPER_NS
 from replicator.saves.recovery_rules.undo import UndoRefusal
+
+
+def note_divided_save(series: KeptSeries, is_stored: Callable[[SavedFile], bool]) -> None:
+    """Advances `begun_ns` to the last file that a usual one has followed, if a cut may divide their save."""
+    history = series.history
+    for save in history.saves[-2:]:
+        files = [one for one in history.usual_files(save) if one.mtime_ns >= save.first_ns]
+        before = history.predecessor_of(save)
+        opened = (history.name_of(one.key) for one in save.listing.writing)
+        is_writing = before is not None and not before.names.keys().isdisjoint(opened)
+        times_ns = sorted({file.mtime_ns for file in files})[: None if is_writing else -1]
+        if not times_ns or times_ns[-1] <= series.begun_ns:
+            continue
+        stored_ns = max((one.mtime_ns for one in files if is_stored(one)), default=0)
+        # The intent of a switch covers the files of one cut.
+        is_late = is_writing or any(one.mtime_ns > stored_ns + SECOND_NS for one in files)
+        if series.lacks_pauses or (stored_ns and is_late):
+            series.note_begun(times_ns[-1])
 
 
 def note_begun_save(book: SeriesBook, series: KeptSeries) -> None:

@@ -103,7 +103,7 @@ class Deaths:
             for writer in self._writers.of_arena(ending.arena):
                 is_meant = ending.writer == writer.id[1] or (lost_ns and not writer.ended_ns)
                 if writer.edits and is_meant and ending.has_died:
-                    editors.append(self._as_ended(writer, lost_ns))
+                    editors.append(self.as_ended(writer, lost_ns))
         return editors
 
     # jobs
@@ -157,26 +157,26 @@ class Deaths:
         parent = self._writers.get(child.parent)
         if parent is None:
             return [child]
-        has_died = self._as_ended(parent, lost_ns).has_died
+        has_died = self.as_ended(parent, lost_ns).has_died
         may_help = has_died or is_fork(child, parent, self._book.group_of)
         return [parent, child] if may_help else [child]
 
     def _family_of(self, parent: Writer, lost_ns: dict[int, int]) -> list[Writer]:
-        return [self._as_ended(one, lost_ns) for one in self._writers.with_children(parent)]
+        return [self.as_ended(one, lost_ns) for one in self._writers.with_children(parent)]
 
     async def _job_of(self, first: Writer, lost_ns: dict[int, int]) -> WritingJob:
         commit = self._book.grouping.policy.commit_for(write.key for write in first.writes)
         near = self._writers.near(first, with_siblings=bool(commit))
-        writers = {one.id: self._as_ended(one, lost_ns) for one in (first, *near)}
+        writers = {one.id: self.as_ended(one, lost_ns) for one in (first, *near)}
         if sum(len(writer.writes) for writer in writers.values()) < THREAD_WRITES:
             return job_of(writers[first.id], writers, self._book.group_of, commit)
         group_of = self._book.grouping_for_threads()
         return await run_in_thread(job_of, writers[first.id], writers, group_of, commit)
 
     def is_running(self, writer: Writer) -> bool:
-        return not self._as_ended(writer, {}).ended_ns
+        return not self.as_ended(writer, {}).ended_ns
 
-    def _as_ended(self, writer: Writer, lost_ns: dict[int, int]) -> Writer:
+    def as_ended(self, writer: Writer, lost_ns: dict[int, int]) -> Writer:
         """Ends a process whose arena is lost, or has left."""
         arena = writer.id[0]
         if writer.ended_ns:

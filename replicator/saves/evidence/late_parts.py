@@ -14,7 +14,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.writers.writes import Writer
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.comparison import DUE_NS
-from replicator.saves.recovery_rules.mixtures import LAG_SHARE
+from replicator.saves.recovery_rules.partners import LAG_SHARE
 
 
 def late_part(

@@ -7,13 +7,13 @@ Invariants:
 """
 
 import posixpath
-import re
 from collections.abc import Callable
 
 from fs.checkpoints.kinds import LOG, STATE, WEIGHTS, Suffix, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, replace
+from fs.checkpoints.vocabulary import is_named_like_marker
 from fs.metadata.paths import directory_of
 from fs.metadata.usage import FileUse
 from fs.policy.rules import is_commit
@@ -24,8 +24,6 @@ from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.last_save import Decision
 from replicator.saves.recovery_rules.undo import UndoRefusal
 from replicator.saves.site import Names
-
-_MARKER = re.compile(r"done|success|commit|complete|finish|ready|meta|manifest", re.IGNORECASE)
 
 
 def is_output(book: SeriesBook, names: Names, file: SavedFile) -> bool:
@@ -116,10 +114,6 @@ async def sparing_outputs(
     if not (restored or aside):
         return UndoRefusal("that file is an output, and no part of a save", is_harmless=True)
     return replace(plan, restored=restored, aside=aside)
-
-
-def is_named_like_marker(key: str) -> bool:
-    return _MARKER.search(posixpath.basename(key)) is not None
 
 
 def _is_result(book: SeriesBook, file: SavedFile) -> bool:

@@ -18,7 +18,7 @@ from fs.writers.writes import Writer
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.companions import RECENT_WRITES
 from replicator.saves.recovery_rules.comparison import DUE_NS
-from replicator.saves.recovery_rules.mixtures import LAG_SHARE
+from replicator.saves.recovery_rules.partners import LAG_SHARE
 
 NAMED_PARTS = 4  # parts form a ring in which each names the next few
 

@@ -1,5 +1,6 @@
-"""Tells a run that a user has removed from one whose job deletes before it saves. That keeps its checkpoint."""
+"""Tells a checkpoint that was deleted on purpose from one that has made room for the next. The store keeps that one."""
 
+import itertools
 from collections.abc import Iterable
 
 from fs.checkpoints.names import is_staged
@@ -7,12 +8,13 @@ from fs.checkpoints.records import SavedFile, WholeSave
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import REMOVAL_NS
 from fs.writers.bursts import lock_roles
-from fs.writers.writes import Kind, Writer, WriterId, role_in_job
+from fs.writers.writes import Kind, Write, Writer, WriterId, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.site import Names
 
 SAMPLED_FILES = 64
+SUCCESSOR_NS = 3 * REMOVAL_NS  # a job that has made room for a save begins it by then
 
 
 def was_removed(series: KeptSeries, book: SeriesBook, names: Names, *, is_used: bool) -> bool:
@@ -60,8 +62,13 @@ def released_locks(files: Iterable[SavedFile], book: SeriesBook, now_ns: int) ->
 
 
 def _is_by_user(files: list[SavedFile], series: KeptSeries, book: SeriesBook, now_ns: int) -> bool:
-    """Returns whether some files were deleted, and not by their job."""
+    """Returns whether some files were deleted, and not to make room for a save."""
     files = files[-SAMPLED_FILES:]
+    deletions = list(filter(None, (book.writers.deletion_of(file.ino) for file in files)))
+    if deletions and _has_gone_on(
+        max(deletions, key=lambda one: one.began_ns), series, book, now_ns
+    ):
+        return True
     deleters = list(filter(None, (book.writers.deleter_of(file.ino) for file in files)))
     authors = book.writers.authors(files)
     deletes_itself = any(one.kind is Kind.DELETE for author in authors for one in author.writes)
@@ -69,6 +76,26 @@ def _is_by_user(files: list[SavedFile], series: KeptSeries, book: SeriesBook, no
         # A script runs `rm -r step_4` before each save.
         return False
     return bool(deleters) and all(_is_user(deleter, authors, book, now_ns) for deleter in deleters)
+
+
+def _has_gone_on(deletion: Write, series: KeptSeries, book: SeriesBook, now_ns: int) -> bool:
+    """Returns whether a job has turned to other work after a deletion, as Keras does when a fold ends."""
+    process, kept = book.writers.get(deletion.writer), series.record.checkpoints()
+    if process is None or series.deaths:
+        return False
+    family = filter(None, (process, book.writers.get(process.parent)))
+    later = [one for writer in family for one in writer.writes if one.began_ns > deletion.began_ns]
+    later = [one for one in later if one.kind in (Kind.FILE, Kind.DIRECTORY)]
+    parts = itertools.chain(*(one.files for one in kept), *series.record.companions.values())
+    roles = {role_in_job(file.key) for file in parts if not file.key.endswith("/")}
+    if any(one.role in roles or is_staged(one.key) or book.group_of(one.key) for one in later):
+        return False  # the next save has begun
+    finished = [one for one in later if one.kind is Kind.FILE and not one.is_open]
+    if any(one.habit.deletes_first for one in kept):
+        return any(one.is_data and not one.is_by_product for one in finished)
+    is_idle = not (later or process.has_died) and now_ns - deletion.began_ns > SUCCESSOR_NS
+    # The store must not show fold_1.keras beside the backup that was deleted before it.
+    return is_idle or any(one.replaced_ns is None for one in finished)
 
 
 def _is_user(process: Writer, authors: list[Writer], book: SeriesBook, now_ns: int) -> bool:

@@ -23,7 +23,7 @@ from fs.threads import in_slices
 from fs.writers.writes import NODE_LOST, Writer, WriterId, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook, SilentRank
 from replicator.saves.recovery_rules.comparison import NOTICED_NS
-from replicator.saves.recovery_rules.mixtures import LAG_SHARE
+from replicator.saves.recovery_rules.partners import LAG_SHARE
 from replicator.saves.site import Names, Site
 
 # rank_2/model.pt and model_shard2.pt. worker_2/ and lora_rank_8/ may be jobs of their own.

@@ -2,21 +2,23 @@
 
 import posixpath
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.names import without_ranks
-from fs.checkpoints.records import MAX_FILES, Restoration, SavedFile, WholeSave
+from fs.checkpoints.records import Restoration, SavedFile, WholeSave
 from fs.checkpoints.save import SaveVerdict
 from fs.checkpoints.vocabulary import is_tracker
 from fs.metadata.paths import directory_of
 from fs.threads import for_each, in_slices, run_in_thread
-from fs.writers.bursts import Burst, saves_of
-from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer, role_in_job
+from fs.writers.bursts import Burst, saves_of, under_final_names
+from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.commit_files import CommitFiles
 from replicator.saves.evidence.companions import unproven_files
+from replicator.saves.evidence.deaths import Deaths
 from replicator.saves.evidence.listing import READS_AT_ONCE, SeriesReader
 from replicator.saves.evidence.outputs import is_output
 from replicator.saves.recovery_rules.comparison import (
@@ -28,10 +30,10 @@ from replicator.saves.recovery_rules.comparison import (
 )
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision, decide, running_saves, without_rank
-from replicator.saves.recovery_rules.mixtures import with_partners
+from replicator.saves.recovery_rules.partners import with_partners
 from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, directories_of, plan_undo
 from replicator.saves.recovery_rules.verdicts import judge_save
-from replicator.saves.site import Names, Site, StoreSide
+from replicator.saves.site import Names, Site, StoreSide, files_below
 
 THREAD_FILES = 500
 
@@ -47,7 +49,7 @@ class LastSaves:
         store: StoreSide | None,
         reader: SeriesReader,
         is_lost: Callable[[SavedFile], bool],
-        is_running: Callable[[Writer], bool],
+        deaths: Deaths,
     ) -> None:
         self._book = book
         self._names = names
@@ -55,7 +57,7 @@ class LastSaves:
         self._store = store
         self._reader = reader
         self._is_lost = is_lost
-        self._is_running = is_running
+        self._deaths = deaths
         self._commits = CommitFiles(book, names)
 
     async def decide(self, series: KeptSeries, job: WritingJob) -> Decision:
@@ -66,9 +68,13 @@ class LastSaves:
         # The ranks may hang in their only such save, so the usual decision does not wait for them.
         if wider and (not decision.writes or len(wider.job.saves) > 1):
             return wider
-        if not (decision.writes and job.neighbours):
+        if not decision.writes:
             return decision
-        return await run_in_thread(with_partners, decision, facts.group_of, self._names.now_ns())
+        lost_ns = {one.id[0]: one.ended_ns for one in job.writers if one.status == NODE_LOST}
+        known = self._book.writers.of_user(job.first_end.uid)
+        others = [self._deaths.as_ended(one, lost_ns) for one in known]
+        extend = partial(with_partners, is_wanted=series.is_wanted)
+        return await run_in_thread(extend, decision, others, facts.group_of, self._names.now_ns())
 
     async def _without_silent_rank(
         self, series: KeptSeries, job: WritingJob, facts: Facts
@@ -81,7 +87,7 @@ class LastSaves:
             return None
         ended = {one.id for one in job.writers if one.ended_ns}
         ranks = (*silent.savers, *(() if silent.was_away else [silent.process]))
-        awaited = [one for one in ranks if one.id not in ended and self._is_running(one)]
+        awaited = [one for one in ranks if one.id not in ended and self._deaths.is_running(one)]
         rank = LateRank(silent.process, silent.key)
         job = job._replace(awaited=awaited)
         return await run_in_thread(without_rank, job, facts, silent.since_ns, rank)
@@ -325,13 +331,16 @@ class LastSaves:
         keys = {*directories, *job.loaded, *(write.key for write in (*writes, *decision.writes))}
         keys |= {file.key for kept in own for file in kept.files()}
         keys |= {lock.key for lock in job.locks}
+        changes = under_final_names({write for one in job.writers for write in one.writes})
+        changes += (write for _, writes in decision.unproven for write in writes)
+        keys |= {write.key for write in changes}
         keys |= {
             key
             for kept in others
             if not kept.checkpoint.label
             for key in kept.checkpoint.habit.names
         }
-        below = {key: await self._files_below(key) for key in directories}
+        below = {key: await files_below(self._names, key) for key in directories}
         is_last = not set(job.saves[-1].writes).isdisjoint(decision.writes)
         unrecorded = await self._unrecorded(series, job) if is_last else []
         found = {key: self._names.find(key) async for key in in_slices(list(keys))}
@@ -343,7 +352,7 @@ class LastSaves:
             last_writes[file] = book.writers.last_write(file.ino)
             lost |= {file} if self._is_lost(file) else set()
             outputs += [file.key] if is_output(book, self._names, file) else []
-        overwritten = {write.key for write in decision.writes if write.replaced_ns is not None}
+        overwritten = {write.key for write in changes if write.replaced_ns is not None}
         scene = Scene(
             now,
             below,
@@ -360,15 +369,6 @@ class LastSaves:
         if len(files) + len(keys) > THREAD_FILES:
             return await run_in_thread(plan_undo, decision, scene)
         return plan_undo(decision, scene)
-
-    async def _files_below(self, directory: str) -> list[SavedFile]:
-        files: list[SavedFile] = []
-        directories = [directory]
-        while directories and len(files) <= MAX_FILES:
-            entries = await self._names.entries(directories.pop())
-            directories += [entry.key for entry in entries if entry.key.endswith("/")]
-            files += [entry for entry in entries if not entry.key.endswith("/")]
-        return files
 
 
 def _verdict(job: WritingJob, save: Burst, facts: Facts) -> SaveVerdict:

@@ -6,6 +6,7 @@ Invariants:
 """
 
 import logging
+import shlex
 import time
 from collections.abc import Collection, Container, Sequence
 from functools import partial
@@ -31,6 +32,7 @@ from fs.errors import CkptfsError
 from fs.metadata.paths import directory_of
 from fs.threads import in_slices
 from fs.types import InodeNumber
+from fs.writers.bursts import Burst
 from fs.writers.writes import NODE_LOST, Kind, Writer, role_in_job
 from replicator.saves.batches import BATCH_FILES, keep_if
 from replicator.saves.book import UNKNOWN_NAMES, KeptSeries, SeriesBook
@@ -76,6 +78,10 @@ def _is_news(decision: Decision, endings: Collection[Ending]) -> bool:
     job = decision.job
     ended = {(ending.arena, ending.writer) for ending in endings}
     return any(one.status == NODE_LOST or one.id in ended for one in (*job.writers, *job.helpers))
+
+
+def _began_ns(save: Burst) -> int:
+    return min(write.began_ns for write in save.large or save.writes)
 
 
 def _names_only(pointer: SavedFile, group: Group, others: Collection[Group]) -> bool:
@@ -192,7 +198,7 @@ class Recoverer:
             if isinstance(plan, Restoration):
                 return NextRecovery(plan, decision.job.writers, answers=[(decision, None)]), rivals
             answers.append((decision, plan))
-            if decision.writes and (awaited or touched != {series}):
+            if decision.writes and (awaited or plan.is_final or touched != {series}):
                 untouchable |= {write.key for save in job.saves for write in save.writes}
         if self._reviewer.unfilled.suspects(series, endings):
             # Other ranks may still fill their slices.
@@ -217,7 +223,11 @@ class Recoverer:
     ) -> Restoration | UndoRefusal:
         """Returns the changes that a decision needs in a series. *touched*: all that it changes."""
         if not decision.writes:
-            return UndoRefusal(decision.reason, is_harmless=not decision.is_doubt)
+            if not decision.is_doubt:
+                return UndoRefusal(decision.reason, is_harmless=True)
+            command = self._rollback_before(series, _began_ns(decision.save))
+            way_back = command and f"; if it is unfinished, run {command} at the top of the mount"
+            return UndoRefusal(decision.reason + way_back)
         if awaited := decision.job.awaited:
             refusal = UndoRefusal(
                 f"process {awaited[0].pid} ({awaited[0].name}) still runs", is_harmless=True
@@ -238,7 +248,35 @@ class Recoverer:
             if isinstance(plan := self._if_allowed(plan), Restoration):
                 return self._with_lost_saves(series, plan)
             refusal = plan
+            if refusal.key:
+                choices = self._choices(series, decision.save, refusal.key)
+                refusal = refusal._replace(reason=refusal.reason + choices)
         return refusal._replace(reason=f"{decision.reason}, but {refusal.reason}")
+
+    def _rollback_before(self, series: KeptSeries | None, at_ns: int) -> str:
+        """Returns the command that brings back the last checkpoint before a time; "" if none is kept."""
+        known = [*series.history.candidates(), *series.record.checkpoints()] if series else []
+        earlier = (self._reviewer.available(one) for one in known if one.saved_ns < at_ns)
+        kept = max(
+            filter(self._reviewer.can_copy, earlier), key=lambda one: one.saved_ns, default=None
+        )
+        if kept is None:
+            return ""
+        group = self._book.group_of(key := kept.largest().key)
+        return f"`ckptfs rollback {shlex.quote(group.entry if group else key)}`"
+
+    def _choices(self, series: KeptSeries, save: Burst, ahead: str) -> str:
+        """Says how to go on after a save that may be one with the file *ahead* of another process."""
+        if not (own := self._rollback_before(series, _began_ns(save))):
+            return ""
+        other, file = self._book.series_of(ahead), self._names.find(ahead)
+        if other is series:
+            return f"; if both are one save, {own} at the top of the mount takes them back"
+        # Only a numbered checkpoint can be rolled back when it is whole.
+        is_numbered = file is not None and self._book.group_of(ahead) is not None
+        theirs = self._rollback_before(other, file.mtime_ns) if file and is_numbered else ""
+        text = f"; if they are two jobs, run {own} at the top of the mount"
+        return f"{text}, and if they are one, also {theirs}" if theirs else text
 
     def _is_removed(self, decision: Decision, touched: set[KeptSeries]) -> bool:
         """Returns whether the run of a file that was open at a death is gone. No save has removed it, then."""
@@ -283,6 +321,7 @@ class Recoverer:
             is_requested,
             record.accepted_ns,
             record.outlived_ns,
+            series.begun_ns,
         )
         known = map(reviewer.available, [*history.candidates(), *record.checkpoints()])
         own = (one for one in known if self._book.is_of_series(one, series))

@@ -58,7 +58,10 @@ class Refusals:
             if end.describe_end() not in reason:
                 reason = f"{end.describe_end()}, and {reason}"
             harmless = RefusalReport(self._names.now_ns(), path, reason)
-            self._pending[end.id] = self._warning(decision, reason) if is_warning else harmless
+            known = self._pending.get(end.id)
+            # Only the series that keeps the save before can offer its rollback.
+            if not (known and known.is_warning and known.reason.startswith(reason)):
+                self._pending[end.id] = self._warning(decision, reason) if is_warning else harmless
 
     def note_series(self, series: KeptSeries, refusal: UndoRefusal) -> None:
         """Notes the answer for a save that has no record of writers."""

@@ -3,13 +3,14 @@
 That is after the loss of a file whose job has no save to undo, on a new mount of a store, and for `ckptfs rollback`.
 
 Invariants:
-- Nothing changes without proof that a save is broken: one of its files is lost, or it is unfinished and has lost a
-  writer that has no record. Sizes and elapsed time are no proof.
+- Nothing changes without proof that a save is broken: one of its files is lost, or it has lost a writer that has no
+  record, and is truncated, lacks its declared end, or is known to have gone on. Habits are no proof.
 - Only broken saves that the job could prefer to the last whole one move aside. Nothing is deleted.
 - Of the last whole save, only the files return that a broken save has replaced, or that the job has deleted.
 - If no whole checkpoint can be named, nothing changes.
 """
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
@@ -32,6 +33,7 @@ class Aftermath(NamedTuple):
     *is_lost*: whether reading a file by its name fails. *can_return*: whether all files of a checkpoint have a copy.
     *numbers_of*: the numbers in the name of a checkpoint. *accepted_ns*: see SeriesRecord.
     *is_abandoned*: whether a save has lost a writer that has no record. *outlived_ns*: see SeriesRecord.
+    *begun_ns*: a save has gone on after its file of that time (replicator.saves.evidence.begun_saves).
     """
 
     is_lost: Callable[[SavedFile], bool]
@@ -41,6 +43,7 @@ class Aftermath(NamedTuple):
     is_requested: bool = False
     accepted_ns: int = 0
     outlived_ns: int = 0
+    begun_ns: int = 0
 
     def is_interrupted(self, save: Save) -> bool:
         return save.touched_ns > self.outlived_ns and self.is_abandoned(save)
@@ -126,8 +129,9 @@ class _Planner:
         if missing and self._facts.is_abandoned(self._history.saves[-1]):
             # model.pt was written a minute before the nodes were lost, and optim.pt was not.
             return UndoRefusal(
-                f"{missing[0]} is from an earlier save, but the job has not died while it saved; "
-                "`ckptfs rollback` brings back that save, and a rule with `commit` settles such cases",
+                f"{missing[0]} is from an earlier save, and the job may have died before it wrote that file; "
+                f"`ckptfs rollback {shlex.quote(missing[0])}` at the top of the mount brings back that save, "
+                "and a rule with `commit` settles such cases",
                 key=missing[0],
             )
         return UndoRefusal("no file of it is lost, truncated or missing", is_harmless=True)
@@ -146,11 +150,12 @@ class _Planner:
             return False  # it stays whole, whatever a user has edited or deleted since
         is_last = save in self._history.since_complete() and not is_accepted
         history = self._history
-        is_partial = (
-            save.verdict.is_unfinished
-            or history.missing_names(save)
-            or history.is_out_of_order(save)
+        # Without the rest that the job is known to have written, model.pt may be its final model.
+        has_gone_on = (
+            max((one.mtime_ns for one in history.usual_files(save)), default=0) <= facts.begun_ns
         )
+        lacks_rest = has_gone_on and (history.missing_names(save) or history.is_out_of_order(save))
+        is_partial = save.verdict.is_unfinished or lacks_rest
         is_unfinished = (save.flaw and not save.is_flaw_foreign) or (is_last and is_partial)
         return bool(is_unfinished) and facts.is_interrupted(save)
 
@@ -224,7 +229,7 @@ class _Planner:
         if any(save not in broken and len(save.pointers) >= len(back.pointers) for save in later):
             return False  # the job resumes from that one
         if not broken:
-            return self._is_interrupted and self._history.habit.deletes_first
+            return False  # a save returns only in place of its broken successor
         if own is not None:
             is_same = own.checkpoint is not None and own.checkpoint.continues(back)
             return broken != [own] or not is_same

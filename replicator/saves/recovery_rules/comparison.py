@@ -11,7 +11,7 @@ import functools
 import itertools
 import posixpath
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
@@ -25,7 +25,7 @@ from fs.checkpoints.learning import is_named_like_data, is_named_like_state
 from fs.checkpoints.names import has_temporary, is_staged, recognise
 from fs.checkpoints.pointers import is_index
 from fs.checkpoints.vocabulary import is_optimizer, is_result, is_tracker
-from fs.writers.bursts import Burst, EndedBy, under_final_names
+from fs.writers.bursts import Burst, EndedBy, name_shape
 from fs.writers.writes import (
     NODE_LOST,
     SECOND_NS,
@@ -33,7 +33,6 @@ from fs.writers.writes import (
     Kind,
     Write,
     Writer,
-    WriterId,
     role_in_job,
 )
 from replicator.saves.recovery_rules.jobs import WritingJob, state_of_child
@@ -205,18 +204,6 @@ class ComparedSave:
             return False
         return bool(keys) and all(map(is_named_like_data, keys)) and not self.checkpoints_of(keys)
 
-    @property
-    def is_edit(self) -> bool:
-        """Whether fixed names were written only once, and now in another order or size."""
-        if len(self.earlier) != 1 or self.earlier[0].files.keys().isdisjoint(
-            one.key for one in self.save.large
-        ):
-            return False
-        pairs = zip(self.save.large, self.earlier[0].large, strict=False)
-        return not all(
-            new.role == old.role and covers([new.size], [old.size]) for new, old in pairs
-        )
-
     def is_output(self, key: str) -> bool:
         """Returns whether no job resumes from a file: preds_5.npz, but not predictions_model.pt."""
         is_state = role_in_job(key) in self._read_roles or (
@@ -226,51 +213,6 @@ class ComparedSave:
 
     def checkpoints_of(self, keys: Iterable[str]) -> set[str]:
         return {group.name for group in map(self.facts.group_of, keys) if group}
-
-    def distant_files(self) -> list[Write]:
-        """Returns the small files that the job overwrites once for each save, but seconds before or after it."""
-        old, new = self._small_files
-        others = (save for save in self.job.saves if save is not self.save and save.ending)
-        # slot_a/state.json stays with its weights, however soon the next save follows.
-        staying = {write for save in others for write in save.writes}
-        once = (files[0] for key, files in new.items() if len(files) == old[key] == 1)
-        return [write for write in once if write not in staying]
-
-    @property
-    def lacks_distant_file(self) -> bool:
-        """Whether a small file that came seconds after the precedent has not followed this save."""
-        old, new = self._small_files
-        roles = set(map(role_in_job, new))
-        once = (key for key, count in old.items() if count == 1 and not self.facts.group_of(key))
-        since_ns = self.earlier[-1].began_ns if self.earlier else 0
-        writes = (write for writer in self.job.writers for write in writer.writes)
-        late = {write.key for write in writes if write.began_ns > since_ns}
-        return any(key in late and role_in_job(key) not in roles for key in once)
-
-    @functools.cached_property
-    def _small_files(self) -> tuple[Counter[str], dict[str, list[Write]]]:
-        """How often each small file was written around the precedent, and its changes around this save."""
-        if not self.earlier or not self.save.large:
-            return Counter(), {}
-        before, writes = (
-            self.earlier[-1],
-            {one for writer in self.job.writers for one in writer.writes},
-        )
-        lead_ns = (self.save.began_ns - before.ended_ns) // 4
-        old: Counter[str] = Counter()
-        new: defaultdict[str, list[Write]] = defaultdict(list)
-        for write in under_final_names(writes):
-            if (
-                write.kind is not Kind.FILE
-                or write.role in self.save.large_roles
-                or is_result(write.key)
-            ):
-                continue
-            if write.began_ns > self.save.began_ns - lead_ns:
-                new[write.key].append(write)
-            elif write.began_ns > before.began_ns - lead_ns:
-                old[write.key] += 1
-        return old, new
 
     # contents
 
@@ -310,7 +252,7 @@ class ComparedSave:
 
     def is_finished_work(self, file: Write) -> bool:
         """Returns whether a file is shard_4.bin or preds_5.npz, so that the files before it stay without it."""
-        is_output = file.is_data and self.is_output(file.key) and not self.missing
+        is_output = file.is_data and self.is_output(file.key)
         is_shard = self.is_data and self.save.is_committed is None
         return is_shard or (is_output and self.save.is_committed is not False)
 
@@ -323,9 +265,25 @@ class ComparedSave:
             return False
         # The job must have finished its save, and only then written best.pt.
         own = [one for one in save.files.values() if not self.job.is_best(one.key)]
-        if not own or save.is_committed is False or self.missing or any(map(self.how_torn, own)):
-            return False
-        return bool(save.ending) or not self.lacks_distant_file
+        return bool(own) and save.is_committed is not False and not any(map(self.how_torn, own))
+
+    @functools.cached_property
+    def staged_part(self) -> Write | None:
+        """A file that the job has left under the temporary name of one that the save lacks."""
+        lacking = set(map(role_in_job, self.missing)) if self.earlier else set()
+        models = [
+            one for save in self.earlier for one in save.files.values() if one.role in lacking
+        ]
+        names = {
+            name(one.source) for one in models if one.source for name in (role_in_job, name_shape)
+        }
+        left: dict[str, Write] = {}
+        for write in (one for writer in self.job.writers if names for one in writer.writes):
+            left.pop(write.source or write.key, None)
+            if write.kind is Kind.FILE and write.ended_ns >= self.save.began_ns:
+                left[write.key] = write
+        own = (one for key, one in left.items() if key not in self.save.files)
+        return next((one for one in own if {one.role, name_shape(one.key)} & names), None)
 
     def usual_size(self, file: Write) -> int:
         return min(self.usual.get(file.role, {}).values(), default=0)
@@ -414,7 +372,7 @@ class ComparedSave:
     def is_accepted(self) -> bool:
         """Whether `ckptfs wait` has confirmed the save. A monitor's wait between two of its files has not."""
         pause_ns = 0
-        if self.earlier and self.first_end.has_died_suddenly:
+        if self.earlier and self.first_end.has_died:
             for first, second in itertools.pairwise(self.earlier[-1].large):
                 pause_ns = max(pause_ns, second.began_ns - first.ended_ns)
         # A wait after the death, as at the end of `ckptfs run`, knows nothing about the save.
@@ -457,33 +415,6 @@ class ComparedSave:
             if is_needed and not (has_finished or self.has_left(process)):
                 return LateRank(process, key)
         return None
-
-    @property
-    def is_in_step(self) -> bool:
-        """Whether the writers wait for each other. The workers of a pool drift apart."""
-        lags_ns = []
-        for save in self.earlier:
-            keys = [file.key for file in save.large]
-            if len(self.checkpoints_of(keys)) == 1 or any("rank" in key for key in keys):
-                return True
-            starts_ns: dict[WriterId, int] = {}
-            for file in save.large:
-                starts_ns.setdefault(file.writer, file.began_ns)
-            lags_ns.append(max(starts_ns.values(), default=0) - min(starts_ns.values(), default=0))
-        if not lags_ns:
-            return True
-        # Ranks with large files begin seconds apart. They still write together, and then pause together.
-        before = self.earlier[-1]
-        write_ns = max((file.ended_ns - file.began_ns for file in before.large), default=0)
-        margin_ns = max(SECOND_NS, min(write_ns, self.save.began_ns - before.ended_ns))
-        return min(min(lags_ns), max(lags_ns) - min(lags_ns)) <= margin_ns
-
-    def is_of_missing_rank(self, key: str) -> bool:
-        """Returns whether a rank of this job should have written a file like one of the precedent."""
-        role = role_in_job(key)
-        if role not in self.present or not self.is_large(key):
-            return False
-        return self._needs_more_ranks and (len(self._ranks) > 1 or not self.earlier)
 
     def has_left(self, writer: Writer) -> bool:
         """Returns whether a process was seen to end long before this save, so that the job has gone on without it."""
@@ -608,22 +539,6 @@ class ComparedSave:
         written = {(file.writer, file.role) for file in self.save.large}
         earlier = {file.role for file in precedent.large if file.began_ns < last.ended_ns}
         return any((last.writer, other) in written for other in precedent.kind - earlier - {role})
-
-    def follows_other_work(self, key: str) -> bool:
-        """Returns whether a missing file may be the result of a validation: it comes after a pause."""
-        role = role_in_job(key)
-        if (
-            not self.earlier
-            or role in {*self.present, *self._read_roles}
-            or is_named_like_state(key)
-        ):
-            return False
-        files = self.earlier[-1].files
-        begun_ns = [file.ended_ns for file in self.earlier[-1].large if file.role in self.present]
-        later_ns = [file.began_ns for file in files.values() if file.role not in self.present]
-        pause_ns = min(later_ns) - max(begun_ns, default=min(later_ns))
-        # Without step_5/b.pt a job fails loudly. With an old b.pt it would load a mixture.
-        return pause_ns > DUE_NS and files[key].replaced_ns is None
 
     def next_name(self, key: str) -> str:
         """Names, for a message, a file that this save lacks. *key*: a file of its kind in the precedent."""

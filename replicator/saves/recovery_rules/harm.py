@@ -10,22 +10,21 @@ Invariants:
 
 import itertools
 import posixpath
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable
 
 from fs.checkpoints.learning import without_part
 from fs.checkpoints.save import Evidence
-from fs.checkpoints.vocabulary import is_result, is_tracker
+from fs.checkpoints.vocabulary import is_result
 from fs.writers.bursts import MIN_PAUSE_NS, Burst, under_final_names
-from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, WriterId, role_in_job
-from replicator.saves.recovery_rules.comparison import DUE_NS
+from fs.writers.writes import Kind, Write, role_in_job
 from replicator.saves.recovery_rules.last_save import Decision
-from replicator.saves.recovery_rules.mixtures import are_parts
+from replicator.saves.recovery_rules.partners import are_parts
 
 
-def harm_of(decision: Decision, group_of: GroupOf) -> str:
+def harm_of(decision: Decision) -> str:
     """Returns why the changes of a decision must not be undone, or ""."""
-    if decision.save.is_committed is not None:
+    if decision.save.is_committed is not None or decision.is_loss:
         return ""
     job, undone = decision.job, set(decision.writes)
     changes = under_final_names({write for writer in job.writers for write in writer.writes})
@@ -37,14 +36,8 @@ def harm_of(decision: Decision, group_of: GroupOf) -> str:
         and write not in committed
         and not (job.is_best(write.key) or is_result(write.key))
     ]
-    if change := _undone_ending(decision, files, undone, group_of):
-        return f"{change.key} may belong to the save before, and would be undone too"
-    if decision.is_loss:
-        return ""
-    if change := _staying_opening(decision, files, undone) or _staying_part(decision, undone):
+    if change := _staying_part(decision, undone):
         return f"{change.key} may belong to that save, and would stay"
-    if change := _overtaking_change(job.saves, undone):
-        return f"its process has changed {change.key} since, and that would stay"
     if change := _end_of_finished_save(decision, files, undone):
         return f"{change.key} has ended a complete save before that, which would be undone too"
     return ""
@@ -66,19 +59,6 @@ def _deleted_weights(saves: list[Burst]) -> Write | None:
     deleted = {write.key for write in save.writes if write.kind is Kind.DELETE}
     weights = (one for one in save.writes if one.is_data and one.role not in save.kind)
     return next((one for one in weights if one.kind is Kind.FILE and one.key in deleted), None)
-
-
-def _overtaking_change(saves: list[Burst], undone: set[Write]) -> Write | None:
-    """Returns an overwrite or a deletion of a save that would stay, although an earlier overwrite is undone."""
-    since_ns: dict[WriterId, int] = {}
-    for write in sorted(undone, key=lambda one: one.ended_ns):
-        if write.replaced_ns is not None and not write.is_open:
-            since_ns.setdefault(write.writer, write.ended_ns)
-    for write in (one for save in saves for one in save.writes if one not in undone):
-        destroys = write.kind is Kind.DELETE or write.replaced_ns is not None
-        if destroys and write.began_ns > since_ns.get(write.writer, write.began_ns):
-            return write
-    return None
 
 
 def _end_of_finished_save(
@@ -109,7 +89,7 @@ def _end_of_finished_save(
         is_best = decision.job.is_best(decision.key) and end not in new
         if not later and is_best:
             return end
-        if not later and decision.evidence is not Evidence.GUESSED:
+        if not later:
             continue  # the save lacks its marker, or has a torn small file
         if any(one.writer not in counts for one in later):
             continue  # the job has more ranks now
@@ -141,28 +121,6 @@ def _follows_at_once(write: Write, earlier: Write) -> bool:
     return write.began_ns - earlier.ended_ns < MIN_PAUSE_NS
 
 
-def _staying_opening(decision: Decision, files: list[Write], undone: set[Write]) -> Write | None:
-    """Returns a state.json that the job overwrites once before each save, if only the weights would go back."""
-    save = decision.save
-    first = next((one for one in files if one in undone and one.role in save.large_roles), None)
-    if first is None:
-        return None
-    starts_ns = [at_ns for at_ns in _starts_ns(decision, first.role) if at_ns <= first.began_ns]
-    versions, pauses_ns = _small_files(decision, files)
-    for own in versions.values():
-        if len(own) < 2 or own[-1] in undone or pauses_ns[own[-1]] <= SECOND_NS:
-            continue
-        pairs = list(zip(reversed(own), reversed(starts_ns), strict=False))[::-1]
-        times_ns = [at_ns for file, start_ns in pairs for at_ns in (file.began_ns, start_ns)]
-        if len(pairs) < 2 or times_ns != sorted(times_ns):
-            continue  # progress.json has a pace of its own
-        # The record of a long job may begin inside a save.
-        came_first = own[0].replaced_ns is None and len(own) == len(starts_ns)
-        if came_first or any(at_ns - one.ended_ns < pauses_ns[one] for one, at_ns in pairs[1:]):
-            return own[-1]
-    return None
-
-
 def _staying_part(decision: Decision, undone: set[Write]) -> Write | None:
     """Returns an actor.pt that the same process overwrites before each critic.pt, if a gap has divided their saves."""
     job, save = decision.job, decision.save
@@ -185,48 +143,7 @@ def _staying_part(decision: Decision, undone: set[Write]) -> Write | None:
     return part if has_ending or is_in_parts or are_parts([part, *own]) else None
 
 
-def _undone_ending(
-    decision: Decision, files: list[Write], undone: set[Write], group_of: GroupOf
-) -> Write | None:
-    """Returns a state.json that the job overwrites once after each save, if it would go back without its weights."""
-    weights = [one for one in files if one.role in decision.save.large_roles]
-    if not (staying := [one for one in weights if one not in undone]):
-        return None
-    last = staying[-1]
-    starts_ns = [at_ns for at_ns in _starts_ns(decision, last.role) if at_ns <= last.began_ns]
-    versions, pauses_ns = _small_files(decision, files)
-    for key, own in versions.items():
-        count = next((at for at, one in enumerate(own, 1) if one in undone), 0)
-        pairs = list(zip(reversed(starts_ns), reversed(own[:count]), strict=False))[::-1]
-        times_ns = [at_ns for start_ns, file in pairs for at_ns in (start_ns, file.began_ns)]
-        if not pairs or times_ns != sorted(times_ns) or (file := own[count - 1]).is_open:
-            continue
-        if (is_tracker(key) and group_of(last.key)) or key == decision.key:
-            continue  # the keeper reads the text of `latest`
-        begun = [one for one in weights if one in undone and one.began_ns < file.began_ns]
-        if count > 1 and any(one.is_open and one.writer == file.writer for one in begun):
-            return file  # a thread has set CURRENT to v4/ inside v5/
-        came_last = own[0].replaced_ns is None and count == len(starts_ns)
-        if came_last and not begun and pauses_ns[file] < DUE_NS and len(own) > 1:
-            return file  # a late job has gone from save to save without a pause
-    return None
-
-
 def _starts_ns(decision: Decision, role: str) -> list[int]:
     """Returns when each save has begun its weights of a role."""
     alike = ([one for one in save.large if one.role == role] for save in decision.job.saves)
     return sorted(min(one.began_ns for one in weights) for weights in alike if weights)
-
-
-def _small_files(
-    decision: Decision, files: list[Write]
-) -> tuple[dict[str, list[Write]], dict[Write, int]]:
-    """Returns the changes of each small file, and how long after the last weights each has come."""
-    versions, pauses_ns, busy_ns = defaultdict(list), {}, 0
-    for file in files:
-        if file.role in decision.save.large_roles:
-            busy_ns = max(busy_ns, file.ended_ns)
-        else:
-            versions[file.key].append(file)
-            pauses_ns[file] = file.began_ns - busy_ns
-    return versions, pauses_ns

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from fs.checkpoints.names import is_best, jobs_in, without_ranks
 from fs.checkpoints.records import replace
 from fs.checkpoints.vocabulary import is_result
+from fs.metadata.paths import paths_above
 from fs.policy.rules import is_commit
 from fs.writers.bursts import (
     MIN_PAUSE_NS,
@@ -111,12 +112,11 @@ class WritingJob(NamedTuple):
 
     def is_best(self, key: str) -> bool:
         """Returns whether a file is a copy of the best save. A whole run may be named best_lr/ too."""
-        directory = posixpath.dirname(key)
-        if is_best(key) or not is_best(directory):
-            return is_best(key)
-        return any(
-            not file.key.startswith(directory + "/") for save in self.saves for file in save.large
-        )
+        if is_best(key):
+            return True
+        homes = [f"{path}/" for path in paths_above(posixpath.dirname(key)) if is_best(path)]
+        weights = (file.key for save in self.saves if homes for file in save.large)
+        return any(not other.startswith(home) for other in weights for home in homes)
 
 
 class _Bond(enum.IntEnum):

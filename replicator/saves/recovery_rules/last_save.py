@@ -2,8 +2,8 @@
 
 Invariants:
 - Every decision, also "no", has a reason. The log, `ckptfs status` and `ckptfs whatif` print it.
-- Certain and declared evidence acts however long the job has lived on. Only a guess looks at times and words.
-- A finished export stays, even if the save around it is undone.
+- Only the files and a declaration are proof. They act however long the job has lived on.
+- A save that was whole before the broken file began stays.
 """
 
 import posixpath
@@ -11,11 +11,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.save import Evidence, Wholeness
 from fs.checkpoints.saves import PATIENCE_NS
-from fs.checkpoints.vocabulary import is_result, is_tracker
+from fs.checkpoints.vocabulary import is_optimizer, is_result, is_tracker
+from fs.metadata.paths import directory_of
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, WriterId, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS, ComparedSave, Facts, LateRank
@@ -33,6 +35,7 @@ class Decision(NamedTuple):
     is_complete: the save stays, and no file of it will follow
     is_new_name: the torn file is unlike those of earlier saves
     is_first: the job has no earlier save, and may start again without one
+    unproven: what possible partners have changed beside each save, with its end (recovery_rules.partners)
     """
 
     job: WritingJob
@@ -46,6 +49,7 @@ class Decision(NamedTuple):
     is_complete: bool = False
     is_new_name: bool = False
     is_first: bool = False
+    unproven: Sequence[tuple[int, list[Write]]] = ()
 
 
 def decide(job: WritingJob, facts: Facts) -> Decision:
@@ -58,8 +62,7 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
         if case.save.kind.isdisjoint(last.save.kind):
             # Ctrl-C has cut off last.pt, and then the user has exported final.pt.
             other = decision if decision.writes else _decide(case)
-            if other.writes and other.evidence is not Evidence.GUESSED:
-                decision = other
+            decision = other if other.writes else decision
         elif decision.writes or not (last.can_replace(case) or last.first_end.has_ended_well):
             # A thread still wrote step_4/, and step_5/ is not complete either.
             other = _decide(case)
@@ -121,7 +124,7 @@ def running_saves(job: WritingJob) -> list[Burst]:
 def _decide(case: ComparedSave) -> Decision:
     verdict, job, save = judge_save(case), case.job, case.save
     decision = Decision(job, save, verdict.evidence, verdict.reason, key=verdict.key)
-    if verdict.evidence is Evidence.CERTAIN:
+    if verdict.evidence is Evidence.CERTAIN and verdict.key:
         return _after_damage(case, save.files[verdict.key])
     for file in () if case.is_evaluation else save.files.values():
         if damage_of(case, file) and (alone := _after_damage(case, file)).writes:
@@ -134,8 +137,7 @@ def _decide(case: ComparedSave) -> Decision:
     if late and not late.process.ended_ns and case.first_end.status != NODE_LOST:
         # That rank may still write its file.
         job = job._replace(awaited=[*job.awaited, late.process])
-    is_named = late or verdict.evidence is Evidence.GUESSED
-    return decision._replace(job=job, writes=_whole_save(case), key=verdict.key if is_named else "")
+    return decision._replace(job=job, writes=_whole_save(case), key=verdict.key if late else "")
 
 
 def _after_damage(case: ComparedSave, file: Write) -> Decision:
@@ -203,7 +205,31 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         ended_ns = max((weights.ended_ns for weights in save.large), default=0)
         markers = [one for one in save.files.values() if one.began_ns >= ended_ns and not one.size]
         return lost + markers if lost and markers else []
-    return list(dict.fromkeys([*_whole_save(case), file]))
+    writes = list(dict.fromkeys([*_whole_save(case), file]))
+    return writes[_length_of_whole_save(case, writes, file) :]
+
+
+def _length_of_whole_save(case: ComparedSave, writes: list[Write], broken: Write) -> int:
+    """Returns how many of some changes are a whole checkpoint, of which the *broken* file is only a copy."""
+    group_of, weights = case.facts.group_of, [one for one in writes if one in case.save.large]
+    own, usual = group_of(broken.key), case.earlier[-1].files if case.earlier else {}
+    before = [one for one in weights if one.ended_ns <= broken.began_ns and one is not broken]
+    before = [one for one in before if not own or (group_of(one.key) or own).series != own.series]
+    if not before or not all(group_of(one.key) and not damage_of(case, one) for one in before):
+        return 0
+    others = [one for one in weights if one not in before]
+    if is_tracker(broken.key) and others == [broken] and len(before) == 1:
+        # Lightning writes epoch=4.ckpt, and then the same as last.ckpt.
+        sizes = [before[0].size], [case.usual_size(broken)]
+        return writes.index(broken) if covers(*sizes) and covers(*sizes[::-1]) else 0
+    # actor/latest has ended actor/step_4/, and nothing points to the export step_4_hf/.
+    pointers = [one for one in writes if is_tracker(one.key) and not one.is_data]
+    if not own or not pointers or is_optimizer(broken.key) or pointers[-1].is_open:
+        return 0
+    homes = tuple(directory_of(key) for key in usual if is_tracker(key))
+    is_ended = before[-1].ended_ns <= pointers[-1].began_ns < others[0].began_ns
+    is_whole = is_ended and all(one.key.startswith(homes) for one in before)
+    return writes.index(pointers[-1]) + 1 if is_whole and not broken.key.startswith(homes) else 0
 
 
 def _is_first_attempt(case: ComparedSave) -> bool:
@@ -275,8 +301,6 @@ def _whole_save(case: ComparedSave) -> list[Write]:
         if later.kind & save.kind or not later.kind:
             writes += later.writes
     writes = _without_finished(case, writes)
-    # state.json must not keep the step of a save that is undone.
-    writes += case.distant_files()
     torn = [write for write in case.job.last_weights if _is_torn_export(case, write)]
     writes = list(dict.fromkeys(writes + torn))
     if not case.exports:

@@ -20,10 +20,11 @@ from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.checkpoints.vocabulary import is_result, is_tracker
 from fs.types import NO_INODE
 from fs.writers.bursts import Burst
-from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
+from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
 from replicator.saves.recovery_rules.harm import harm_of, harm_of_leaving
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
+from replicator.saves.recovery_rules.moments import Ahead, Moment, NoMoment
 
 
 class Kept(NamedTuple):
@@ -67,11 +68,15 @@ class _Base(NamedTuple):
 
 
 class UndoRefusal(NamedTuple):
-    """Why a save is not undone. *is_harmless*: the user need not act. *key*: a file that is in doubt."""
+    """Why a save is not undone. *is_harmless*: the user need not act. *key*: a file that is in doubt.
+
+    *is_final*: no other plan may undo a part of it either.
+    """
 
     reason: str
     is_harmless: bool = False
     key: str = ""
+    is_final: bool = False
 
 
 class _Impossible(Exception):
@@ -90,7 +95,7 @@ def plan_undo(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
 
 def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     job, undone = decision.job, set(decision.writes)
-    harm = harm_of(decision, scene.group_of)
+    harm = harm_of(decision)
     writes = [write for write in decision.save.writes if write in undone]
     whole = decision.save
     began_ns, is_alone = decision.save.began_ns, len(undone) == 1 < len(decision.save.large)
@@ -101,6 +106,10 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     for write in decision.save.large:
         if all(_was_taken_over(one, scene) for one in (write, newest.get(write.key, write))):
             return UndoRefusal(f"another process has written {write.key} since", is_harmless=True)
+    is_removed = decision.key in whole.files and decision.key not in scene.now
+    if is_removed and job.first_end.status != NODE_LOST:
+        # A workflow tool removes the output of its failed step, so that the step runs again.
+        return UndoRefusal(f"{decision.key} has been removed since", is_harmless=True)
     if harm:
         return UndoRefusal(harm)
     roles = decision.save.kind or set(decision.save.large_roles)
@@ -131,6 +140,9 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
             continue
         try:
             return _Undo(job, decision, scene, base, skipped).plan()
+        except NoMoment as obstacle:
+            key = obstacle.key if isinstance(obstacle, Ahead) else ""
+            return UndoRefusal(str(obstacle), key=key, is_final=True)
         except _Impossible as obstacle:
             obstacles.append(str(obstacle))
     return UndoRefusal(obstacles[0])
@@ -216,7 +228,9 @@ class _Undo:
         self, job: WritingJob, decision: Decision, scene: Scene, base: _Base, skipped: list[Burst]
     ) -> None:
         self._job, self._decision, self._scene, self._base = job, decision, scene, base
-        self._writes = [*(write for save in skipped for write in save.writes), *decision.writes]
+        writes = [*(write for save in skipped for write in save.writes), *decision.writes]
+        self._moment = Moment(decision, writes, scene.group_of)
+        self._writes = self._moment.undone
         self._is_loss = decision.is_loss or any(
             scene.is_lost(scene.now[key])
             for save in skipped
@@ -244,6 +258,11 @@ class _Undo:
             self._advance_to(save)
         if base.save is not None and not skipped:
             self._needed = self._deleted_beside(base.save) | self._needed
+        for key, last in self._moment.staying.items():
+            versions = (*filter(None, [scene.now.get(key)]), *self._versions.get(key, ()))
+            self._needed[key] = next(filter(last.has_made, versions), None)
+        for key, first in self._moment.needed.items():
+            self._needed[key] = self._replaced_by(first)
         self._staying = {*scene.outputs, *self._whole_by_products()}
         for key in self._staying:
             self._needed.pop(key, None)
@@ -430,11 +449,14 @@ class _Undo:
             or not (is_large or key in self._needed)
         )
 
+    def _replaced_by(self, write: Write) -> SavedFile | None:
+        versions = self._versions.get(write.key, ())
+        return next((one for one in versions if one.mtime_ns == write.replaced_ns), None)
+
     def _take_back(self, now: SavedFile, first: Write) -> None:
         """Undoes the changes of one name, of which *first* is the earliest."""
         key = now.key
-        replaced = (one for one in self._versions.get(key, ()) if one.mtime_ns == first.replaced_ns)
-        old = self._needed[key] if key in self._needed else next(replaced, None)
+        old = self._needed[key] if key in self._needed else self._replaced_by(first)
         was_free = first.replaced_ns is None and not self._has_removed(key)
         group = self._scene.group_of(key)
         # the remains of an earlier attempt go, but not a checkpoint that the job has read and converts in place
@@ -534,6 +556,11 @@ class _Undo:
         aside = self._with_directories()
         if not self._restored and all(entry.key in locks for entry in aside):
             return UndoRefusal("the directory shows the earlier save", is_harmless=True)
+        leaving = tuple(entry.key for entry in aside if entry.key.endswith("/"))
+        changed = {*self._restored, *self._aside, *scene.outputs}
+        rest = {key: one for key, one in scene.now.items() if not key.startswith(leaving)}
+        rest = {key: file for key, file in rest.items() if key not in changed}
+        self._moment.check(rest, self._restored.values(), scene.is_lost)
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
         shown = max(weights, key=self._prominence, default=None)

@@ -3,7 +3,7 @@
 Invariants:
 - Evidence has an order: the files, then a declaration, then the job's habits. The first that has an answer decides.
 - A save is *declared* if a file ends it: that of `commit`, or a framework's marker (fs.writers.declared).
-- Habits never break a declared save. They can only give its verdict a doubt, so that `ckptfs status` claims less.
+- Habits break no save. They can only give its verdict a doubt, so that `ckptfs status` claims less.
 """
 
 import posixpath
@@ -31,6 +31,9 @@ def judge_save(case: ComparedSave) -> SaveVerdict:
     if (file := _damaged_part(case)) is not None:
         # All nodes that had step_5/model.pt are lost, or the job was killed inside it.
         return certain(Wholeness.BROKEN, damage_of(case, file), file.key)
+    if case.first_end.has_died and not case.has_end and (staged := case.staged_part):
+        # model.pt is new, and optim.pt.tmp has not become optim.pt.
+        return certain(Wholeness.BROKEN, f"{death} and left {staged.key} unfinished")
 
     # 2. A declaration.
     end = posixpath.basename(case.end)
@@ -73,16 +76,9 @@ def judge_save(case: ComparedSave) -> SaveVerdict:
         return guessed(reason="the job has ended well")
     if case.is_accepted:
         return guessed(reason="`ckptfs wait` has confirmed the save")
-    if key := next((key for key in case.missing if not _why_left_out(case, key)), ""):
-        # The job was killed between model.pt and optim.pt.
-        return guessed(
-            Wholeness.BROKEN, f"{death} before it had written {case.next_name(key)}", key
-        )
+    # The job was killed between model.pt and optim.pt. Or that is its final model, and its report has failed.
     key = case.missing[0]
-    reason = (
-        f"the save lacks {case.next_name(key)}, but {_why_left_out(case, key)}; {_remedy(case)}"
-    )
-    return guessed(reason=reason, key=key)
+    return guessed(reason=f"the save lacks {case.next_name(key)}; {_remedy(case)}", key=key)
 
 
 def damage_of(case: ComparedSave, file: Write) -> str:
@@ -113,34 +109,11 @@ def _unfinished(case: ComparedSave, key: str, name: str, late: Writer | None = N
     return SaveVerdict(state, f"{end.describe_end()} {text}", key, evidence=Evidence.DECLARED)
 
 
-def _why_left_out(case: ComparedSave, key: str) -> str:
-    """Returns why a job may have left out a file on purpose, or ""."""
-    if not case.first_end.has_died:
-        return "the exit status of the job is unknown"
-    if case.is_edit:
-        # A notebook has written model.pt and optim.pt once, and now a smaller model.pt.
-        return "the job has saved in another way than before"
-    if not case.is_in_step:
-        return "its writers do not save in step"
-    if case.is_of_missing_rank(key):
-        # The other ranks wait for rank_3.pt for long.
-        return ""
-    if not case.has_ended_in_time or case.may_be_final:
-        return "the job has outlived the usual time of a save"
-    if case.follows_other_work(key):
-        # step_5/fid_stats.npz comes after a validation.
-        return "that file comes only after other work"
-    if not case.first_end.has_died_suddenly and (case.exports or not case.is_large(key)):
-        # A handler of SIGTERM saves last.pt and final.pt, or last.pt without history.json.
-        return "the job had the time to end in order"
-    return ""
-
-
 def _remedy(case: ComparedSave) -> str:
     if case.facts.commit:
         return f"to settle this, end each save with {case.facts.commit}, as `commit` says"
     if case.marker:
-        return "unless it is a final model, move it away before you resume"
+        return "it may be a final model"
     name = posixpath.basename(role_in_job(case.last_file).partition(" ")[0]).replace("#", "*")
     if name and not case.is_large(case.last_file):
         return f'if {name} ends each save, `commit = "{name}"` in a rule settles this'

@@ -4,6 +4,7 @@ Each top-level directory begins as a unit of its own, so that one job's uploads 
 
 Invariants:
 - Units are joined if one process that saves weights writes in them, or a directory moves from one to the other.
+- Units are joined if processes of one user save into them in step, and pause together: ppo/ and ppo_critic/.
 - A unit is also joined with those that have synced files of its user, unless different processes save in both.
 - A key changes its unit only while no round has a snapshot of that.
 """
@@ -17,7 +18,8 @@ import trio
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.metadata.usage import usage_of
-from fs.writers.writes import SECOND_NS, Kind, WriterId
+from fs.writers.writes import SECOND_NS, Kind, Write, Writer, WriterId
+from replicator.saves.recovery_rules.partners import saving_together
 from replicator.saves.site import Site
 from replicator.writeback.context import TransferContext
 from replicator.writeback.cutting.cuts import Cuts
@@ -83,11 +85,24 @@ class Scopes:
             makers = writers.last_active_below(made.key, made.since_ns - SECOND_NS)
             ids.update(writer.id for writer in makers)
         keys: set[str] = set()
-        for writer in filter(None, map(writers.get, ids)):
+        authors = list(filter(None, map(writers.get, ids)))
+        for writer in (*authors, *self._in_step_with(unit, authors)):
             recent = writer.writes[-RECENT:]
             if any(write.is_data for write in recent):
                 keys.update(write.key for write in recent if write.kind is not Kind.DELETE)
         return {differences.unit_of(key) for key in keys if kind_of(key) is not LOG}
+
+    def _in_step_with(self, unit: str, authors: list[Writer]) -> list[Writer]:
+        """Returns the processes that save into other units together with one of the *authors*."""
+        book, unit_of = self._differences.book, self._differences.unit_of
+        author = next((one for one in authors if _last_weights(one)), None)
+        if author is None:
+            return []
+        own, others = [], []
+        for writer in book.writers.of_user(author.uid):
+            if (last := _last_weights(writer)) is not None and not writer.ended_ns:
+                (own if unit_of(last.key) == unit else others).append(writer)
+        return saving_together(author, own, others, book.group_of) if others else []
 
     def _synced_with(self, unit: str) -> set[str]:
         differences, transfer = self._differences, self._transfer
@@ -130,3 +145,7 @@ class Scopes:
                 ):
                     units |= {one.unit for one in differences.of(ino) if not is_aside(one.key)}
         return units
+
+
+def _last_weights(writer: Writer) -> Write | None:
+    return next((write for write in reversed(writer.writes[-RECENT:]) if write.is_data), None)

@@ -552,5 +552,5 @@ def _outputs_of(series: KeptSeries) -> tuple[str, ...]:
 def _facts_of_mark(series: KeptSeries) -> object:
     """Returns the facts whose change makes the mark of a series outdated."""
     record, names = series.record, series.history.habit.names
-    of_fixed_names = names, record.outlived_ns, record.parts, series.begun_ns, _outputs_of(series)
-    return record.accepted_ns, record.is_fixed and of_fixed_names
+    of_fixed_names = names, record.outlived_ns, record.parts, _outputs_of(series)
+    return record.accepted_ns, series.begun_ns, record.is_fixed and of_fixed_names

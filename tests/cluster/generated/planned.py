@@ -15,7 +15,7 @@ from fs.writers.writes import FileRead, Kind, Write, Writer, role_in_job
 from replicator.saves.recovery_rules.comparison import Facts, Precedent
 from replicator.saves.recovery_rules.jobs import job_of, with_saves
 from replicator.saves.recovery_rules.last_save import decide
-from replicator.saves.recovery_rules.mixtures import with_partners
+from replicator.saves.recovery_rules.partners import with_partners
 from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, plan_undo
 from tests.cluster.generated.trees import DIRECTORY, TORN, below
 
@@ -128,7 +128,9 @@ class RecordedJob:
             ]
             job = with_saves(job, group_of, commit, found)
         decision = decide(job, Facts(group_of=group_of, commit=commit, loaded=self._loaded()))
-        return with_partners(decision, group_of, to_ns(killed_s)) if decision.writes else decision
+        if not decision.writes:
+            return decision
+        return with_partners(decision, list(writers.values()), group_of, to_ns(killed_s))
 
     def recovered(self, decision):
         """Returns the contents by path after the recovery (None: it changes nothing), and the save that it names."""

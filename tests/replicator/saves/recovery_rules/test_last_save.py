@@ -11,7 +11,7 @@ from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, Writer
 from replicator.saves.recovery_rules.comparison import Facts
 from replicator.saves.recovery_rules.jobs import job_of
 from replicator.saves.recovery_rules.last_save import decide
-from replicator.saves.recovery_rules.mixtures import with_partners
+from replicator.saves.recovery_rules.partners import with_partners
 from tests.replicator.saves.recovery_rules.replay import Call, Pace, Replay
 
 FAILURE = 1 << 8
@@ -335,7 +335,7 @@ def test_a_restarted_job_is_no_partner_of_the_dead_one(name, is_partner):
     loaded = "run/last.pt", "run/optim.pt"
     dead, other = replace(dead, loaded=loaded), replace(other, loaded=loaded, status=0)
     decision = decide(job_of(dead, {dead.id: dead, other.id: other}, recognise), Facts())
-    assert len(with_partners(decision, recognise, replay.now_ns).writes) == 1 + is_partner
+    assert len(with_partners(decision, [other], recognise, replay.now_ns).writes) == 1 + is_partner
 
 
 @pytest.mark.parametrize(("pause_s", "is_undone"), [(60, True), (1, False)])

@@ -1,0 +1,305 @@
+"""Keeps the invariant of all recoveries: the files look as if the whole job had died a little earlier. Pure.
+
+The *moment* of a recovery lies just before its first undone change. The functions here raise NoMoment if the files
+cannot show that moment. Nothing moves then, so the job finds a torn file, or gets EIO.
+
+Invariants:
+- All that the job has overwritten since the moment goes back.
+- A finished result neither moves, nor stays beside an earlier state. Only by-products stay wherever they came: best
+  files, the results of a validation, and files with a pace of their own, such as logs.
+- A deleted file returns only if its deletion has made room for the broken save.
+"""
+
+import itertools
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from fs.checkpoints.kinds import WEIGHTS, kind_of
+from fs.checkpoints.learning import is_named_like_data, is_named_like_state
+from fs.checkpoints.records import SavedFile
+from fs.checkpoints.vocabulary import is_named_like_marker, is_tracker
+from fs.writers.bursts import Burst, under_final_names
+from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
+from replicator.saves.recovery_rules.comparison import DUE_NS
+from replicator.saves.recovery_rules.jobs import WritingJob
+from replicator.saves.recovery_rules.last_save import Decision
+
+CHATTY = 3  # a file with this many versions between two saves has a pace of its own
+_NUMBER = re.compile(r"\d+")
+
+
+class NoMoment(Exception):
+    """No moment of the job can return without harm. The message says why."""
+
+
+class Moment:
+    """The last moment before the changes *writes* of a decision. Raises NoMoment.
+
+    *undone*: all changes that go back. *needed*: the first of these for each name whose earlier version must return.
+    *staying*: the last change of each small file that only looked like a part of the broken save.
+    """
+
+    def __init__(self, decision: Decision, writes: list[Write], group_of: GroupOf) -> None:
+        self._decision, self._job, self._group_of = decision, decision.job, group_of
+        raw = {write for writer in self._job.writers for write in writer.writes}
+        self._changes = under_final_names(raw)
+        self._chatty: set[str] = set()
+        self.needed: dict[str, Write] = {}
+        self.staying: dict[str, Write] = {}
+        self.undone = list(writes)
+        # A torn best.pt returns alone, whatever has followed it.
+        self._is_alone = all(map(self._is_by_product, writes))
+        if not self._is_alone:
+            self._leave_outputs()
+            self._place_small_files()
+            self._add_later_changes()
+
+    @property
+    def at_ns(self) -> int:
+        own = [write for write in self.undone if not self._is_by_product(write)]
+        return min(write.began_ns for write in own or self.undone)
+
+    def _is_by_product(self, write: Write) -> bool:
+        return self._job.is_best(write.key) or (write.is_by_product and not self._is_state(write))
+
+    def _is_state(self, write: Write) -> bool:
+        """Returns whether the name of a file, or a load, shows that the job resumes from it."""
+        read = map(role_in_job, self._job.resumed_from)
+        return is_named_like_state(write.key) or write.role in read
+
+    def _is_weights(self, write: Write) -> bool:
+        is_large = write.kind is Kind.FILE and write.role in self._decision.save.large_roles
+        return is_large and not self._is_by_product(write)
+
+    # the choice of the moment
+
+    def _leave_outputs(self) -> None:
+        """Takes frames_5.h5 out of the save that has followed it."""
+        decision = self._decision
+        deleted = {write.role for write in self._changes if write.kind is Kind.DELETE}
+        made = tuple(one.key for one in self.undone if one.kind is Kind.DIRECTORY)
+        own = self._group_of(decision.key)
+
+        def may_be_output(write: Write) -> bool:
+            if write.kind is not Kind.FILE or write.replaced_ns is not None or write.is_open:
+                return False
+            if write.key == decision.key or write.role in deleted or self._is_state(write):
+                return False
+            if group := self._group_of(write.key):
+                return own is not None and group.series != own.series and self._is_data(write)
+            is_marker = is_named_like_marker(write.key)
+            return not (is_marker or self._is_by_product(write) or _is_sibling(write, decision.key))
+
+        for write in filter(may_be_output, list(self.undone)):
+            if write.key.startswith(made) and decision.key.startswith(posixpath.dirname(write.key)):
+                continue  # v5/a.bin goes with v5/
+            if self._is_data(write) or not write.is_data or decision.save.is_committed is not None:
+                self.undone.remove(write)
+            elif not (write.key.startswith(made) or decision.is_first):
+                raise NoMoment(f"{write.key} may be a finished result, or a part of that save")
+
+    def _is_data(self, write: Write) -> bool:
+        return is_named_like_data(write.key) or kind_of(write.key, write.size) is not WEIGHTS
+
+    def _place_small_files(self) -> None:
+        """Finds out whether each version of state.json has ended the save before, or has begun the broken one."""
+        undone, saves = set(self.undone), self._job.saves
+        spans = [
+            (min(one.began_ns for one in weights), max(one.ended_ns for one in weights))
+            for save in saves
+            if (weights := [one for one in save.large if self._is_weights(one) and one not in undone])
+        ]  # fmt: skip
+        versions = defaultdict(list)
+        for write in self._changes:
+            if write.kind is Kind.FILE and write.role not in self._decision.save.large_roles:
+                versions[write.key].append(write)
+        first_ns = min((one.began_ns for one in filter(self._is_weights, undone)), default=0)
+        spans = [*sorted(span for span in spans if span[0] < first_ns), (first_ns, first_ns)]
+        reads_ns = (read.ended_ns for writer in self._job.writers for read in writer.reads)
+        start_ns = max(reads_ns, default=self._job.first_end.born_ns)
+        pauses = [(old[1], new[0]) for old, new in itertools.pairwise(spans)]
+        pauses = pauses or [(start_ns, first_ns)]
+        declared = {one for save in saves if save.is_committed is not None for one in save.writes}
+        for key, own in versions.items():
+            between = [[one for one in own if low <= one.began_ns < high] for low, high in pauses]
+            if max(map(len, between)) > CHATTY:
+                self._chatty.add(key)
+            last = between[-1]
+            if key in self._chatty or not last or last[-1].replaced_ns is None:
+                continue
+            if declared.issuperset(last) or self._group_of(key) or self._is_by_product(last[0]):
+                continue
+            if is_tracker(key) and self._group_of(self._decision.key):
+                continue  # the keeper reads the text of `latest`
+            alike = [
+                pair for pair in zip(pauses, between, strict=True) if len(pair[1]) == len(last)
+            ]
+            if len(alike) == 1 and len(pauses) > 2 and undone.isdisjoint(last):
+                continue  # it does not come with the saves
+            early = sum(one.began_ns < spans[0][0] for one in own)
+            is_whole_story = len(spans) > 1 and own[0].replaced_ns is None
+            count = _count_opening(alike, early if is_whole_story else None)
+            if count is not None:
+                self._divide(last, len(last) - count)
+            elif len(last) == CHATTY or not (len(spans) > 1 or self._is_state(last[0])):
+                self._chatty.add(key)  # or the config.yaml of a job that has just started
+            else:
+                raise NoMoment(f"{key} may belong to that save, or to the one before")
+
+    def _divide(self, versions: list[Write], first: int) -> None:
+        """Undoes the versions of a small file from the position *first* on."""
+        staying, key = versions[:first], versions[0].key
+        self.undone = [*versions[first:], *(one for one in self.undone if one not in versions)]
+        if versions[first:]:
+            self.needed[key] = versions[first]
+        if staying:
+            self.staying[key] = staying[-1]
+
+    # what follows from it
+
+    def _add_later_changes(self) -> None:
+        """Undoes what the job has overwritten since the moment, in whichever directory."""
+        at_ns, undone, save = self.at_ns, set(self.undone), self._decision.save
+        keys, savers = {one.key for one in undone}, {one.writer for one in save.large}
+        for write in self._since(at_ns):
+            if write in undone or write.replaced_ns is None or write.key in self._chatty:
+                continue
+            self.undone.append(write)
+            # A declared save needs no history.json that has followed its end.
+            is_beside = save.is_committed is not None and write.writer in savers
+            if write.key not in keys and (write.is_data or self._is_state(write) or not is_beside):
+                self.needed.setdefault(write.key, write)
+        self.undone.sort(key=lambda write: write.began_ns)
+
+    def _since(self, at_ns: int) -> list[Write]:
+        """Returns the files that were begun after a time. A thread may finish an earlier save meanwhile."""
+        undone = set(self.undone)
+        begun = (one for one in self._job.saves if one.began_ns < at_ns)
+        earlier = (one for one in begun if one.large and undone.isdisjoint(one.large))
+        finishing = {write for save in earlier for write in save.own}
+        finishing.update(self.staying.values())
+        return [
+            write
+            for write in self._changes
+            if write.kind in (Kind.FILE, Kind.LINK) and write.began_ns > at_ns
+            if write not in finishing and not self._is_by_product(write)
+        ]
+
+    def check(
+        self,
+        staying: Mapping[str, SavedFile],
+        returning: Collection[SavedFile],
+        is_lost: Callable[[SavedFile], bool],
+    ) -> None:
+        """Examines a plan. *staying*: the files that it leaves as they are, without outputs."""
+
+        def stays(write: Write) -> bool:
+            now = staying.get(write.key)
+            return bool(now and write.has_made(now) and not (write.is_open or is_lost(now)))
+
+        if self._is_alone:
+            return
+        at_ns = min([self.at_ns, *(self._deleted_ns(file) or self.at_ns for file in returning)])
+        for write in filter(stays, self._since(at_ns)):
+            # `done` may tell the next job that the lost file is final. Nothing can depend on a torn one.
+            is_end = self._decision.is_loss and (not write.size or is_named_like_marker(write.key))
+            if write.replaced_ns is None and (is_end or kind_of(write.key, write.size) is WEIGHTS):
+                raise NoMoment(f"the job has finished {write.key} since")
+        for ended_ns, writes in self._decision.unproven:
+            files = [one for one in writes if one.kind is Kind.FILE and one.key in staying]
+            is_broken = any(one.is_open or is_lost(staying[one.key]) for one in files)
+            if ended_ns >= at_ns and not is_broken and (ahead := next(filter(stays, files), None)):
+                raise Ahead(ahead.key)
+
+    def _deleted_ns(self, file: SavedFile) -> int:
+        """Returns when the weights of a returning save were deleted, if that has begun the broken one; else 0."""
+        job = self._job
+        writes = [write for one in (*job.writers, *job.neighbours) for write in one.writes]
+        deletion = next((w for w in writes if w.kind is Kind.DELETE and w.ino == file.ino), None)
+        if deletion is None or not file.is_data or job.is_best(file.key):
+            return 0
+        added = [one for one in self.undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
+        later = (one for one in writes if one.is_data and one.began_ns > deletion.began_ns)
+        times_ns = [one.began_ns for one in (*added, *later) if not self._is_by_product(one)]
+        gap_ns = min(times_ns, default=job.first_end.ended_ns) - deletion.began_ns
+        if gap_ns <= 0:
+            return 0  # the job has rotated it after its successor
+        age_ns, old = deletion.began_ns - file.mtime_ns, self._group_of(file.key)
+        new = [one for write in added if (one := self._group_of(write.key))]
+        steps = [one.numbers for one in new if old and one.series == old.series]
+        if old and steps:
+            # A sweep deletes step_900.pt of one trial, and the next begins with step_100.pt.
+            is_successor = max(steps) >= old.numbers
+        elif _deletes_first(job.saves, deletion):
+            is_successor = bool(times_ns) or gap_ns < DUE_NS
+        else:
+            is_successor = gap_ns < min(DUE_NS, age_ns / 3) and _is_own(job, deletion, added)
+        if not (is_successor and gap_ns <= max(age_ns, SECOND_NS)):
+            raise NoMoment(
+                f"{file.key} was deleted before that save, and may be meant to stay away"
+            )
+        return deletion.began_ns
+
+
+class Ahead(NoMoment):
+    """Another process may belong to the job, and its finished file *key* would be of a later step."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"another process has written {key} in step with it, and has ended too")
+        self.key = key
+
+
+def _is_sibling(write: Write, key: str) -> bool:
+    """Returns whether two files are named like foo_5.ubj and bar_5.ubj."""
+    own, other = (
+        (posixpath.dirname(one), posixpath.splitext(one)[1], _NUMBER.findall(one)[:1])
+        for one in (write.key, key)
+    )
+    return write.role == role_in_job(key) or (own == other and not is_named_like_data(write.key))
+
+
+def _count_opening(
+    pauses: Iterable[tuple[tuple[int, int], list[Write]]], early: int | None
+) -> int | None:
+    """Returns how many versions of a file in a pause between two saves belong to the second; None in doubt.
+
+    *early*: its number of versions before the first save of the run, if the record reaches back to that.
+    """
+    rows = [[low, *(one.began_ns for one in writes), high] for (low, high), writes in pauses]
+    gaps_ns = [
+        sum(row[at + 1] - row[at] for row in rows) / len(rows) for at in range(len(rows[0]) - 1)
+    ]
+    # The job trains in the longest gap.
+    second_ns, longest_ns = sorted(gaps_ns)[-2:]
+    count = len(gaps_ns) - 1 - gaps_ns.index(longest_ns)
+    if early is None:
+        return count if longest_ns >= 2 * second_ns else None
+    if count == early:
+        return count if count == 0 or len(gaps_ns) == 2 or longest_ns >= 2 * second_ns else None
+    if early == 0 and len(gaps_ns) == 2 and gaps_ns[-1] > SECOND_NS:
+        return 0  # a long validation comes between the weights and state.json
+    # The job also writes state.json at its start.
+    return 0 if count == 0 and sum(gaps_ns[:-1]) <= SECOND_NS else None
+
+
+def _deletes_first(saves: list[Burst], deletion: Write) -> bool:
+    """Returns whether an earlier save has begun with such a deletion too."""
+    return any(
+        write.kind is Kind.DELETE
+        and write.role == deletion.role
+        and write.began_ns < save.large[0].began_ns < deletion.began_ns
+        for save in saves
+        for write in (save.writes if save.large else ())
+    )
+
+
+def _is_own(job: WritingJob, deletion: Write, added: list[Write]) -> bool:
+    """Returns whether the saving process has deleted a file of its own, which it does not usually overwrite."""
+    writes = (write for writer in job.writers for write in writer.writes)
+    earlier = [one for one in writes if one.began_ns < deletion.began_ns]
+    if any(one.key == deletion.key and one.replaced_ns is not None for one in earlier):
+        return False
+    roles = {*map(role_in_job, job.loaded), *(one.role for one in earlier)}
+    return deletion.role in roles and (not added or deletion.writer in {w.writer for w in added})

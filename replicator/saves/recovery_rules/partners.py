@@ -1,0 +1,256 @@
+"""Finds the other processes whose files must fit those of a broken save: a critic beside its actor. Pure.
+
+A *partner* is a process of the same user that has saved in step with the job. Only the order of changes shows that.
+
+Invariants:
+- A partner goes back with the job only on proof that they are one: their launcher, or the names of parts of one save.
+- Without that proof, its finished files stay. If it has died too, the job's files then stay as well
+  (replicator.saves.recovery_rules.moments), because an error is better than two steps that load together.
+- A process that has saved again since the death is another job.
+"""
+
+import posixpath
+from collections.abc import Iterable, Sequence
+
+from fs.checkpoints.learning import without_part
+from fs.checkpoints.names import jobs_in
+from fs.checkpoints.vocabulary import is_optimizer
+from fs.writers.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
+from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer
+from replicator.saves.recovery_rules.comparison import DUE_NS, DUE_SAVES
+from replicator.saves.recovery_rules.jobs import HELPER_NS, WritingJob, state_of_child
+from replicator.saves.recovery_rules.last_save import Decision
+
+PARTNER_NS = 12 * SECOND_NS  # between the ends of processes that one failure has killed
+LAG_SHARE = 0.25  # of the time between two saves; a slow rank can be this late
+Beside = dict[Burst, list[Write]]  # the changes of a partner beside each save of the job
+
+
+def with_partners(
+    decision: Decision,
+    others: Sequence[Writer],
+    group_of: GroupOf,
+    now_ns: int,
+    *,
+    is_wanted: bool = False,
+) -> Decision:
+    """Extends a decision to the partners among *others*. *is_wanted*: a process has looked for the broken save."""
+    # Of workers that save in turn, each is near only to the next.
+    began_ns, parents = decision.save.began_ns, {one.id: one for one in others}
+    for other in sorted(others, key=lambda one: abs(one.active_ns - began_ns)):
+        job = decision.job
+        if not (beside := _changes_in_step(job, decision.save, other)):
+            continue
+        theirs = [write for writes in beside.values() for write in writes]
+        is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
+        is_of_job = _is_of_job(job, other, theirs, parents.get(other.parent or other.id))
+        if not other.ended_ns:
+            # The writer of actor/ may hang for long without its critic. A sweep starts its failed trial again.
+            may_hang = is_of_job and job.first_end.status == NODE_LOST
+            is_news_due = now_ns < job.first_end.ended_ns + SECOND_NS
+            if may_hang or is_news_due or not is_wanted or (is_part and not _in_sweep(theirs)):
+                decision = decision._replace(job=job._replace(awaited=[*job.awaited, other]))
+        elif is_part or (is_of_job and not other.has_ended_well):
+            decision = _joined(decision, other, beside)
+        elif not other.has_ended_well:
+            pairs = ((save.ended_ns, writes) for save, writes in beside.items())
+            decision = decision._replace(unproven=[*decision.unproven, *pairs])
+    return _beside_siblings(decision, now_ns)
+
+
+# who saves in step
+
+
+def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
+    """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own."""
+    own = [one for one in job.saves if one is save or one.kind & save.kind]
+    own = [one for one in own if one.ended_ns > other.born_ns]
+    is_known = any(other.id == one.id for one in (*job.writers, *job.helpers))
+    if is_known or not (own and other.writes) or other.active_ns < own[0].began_ns - HELPER_NS:
+        return {}
+    changes = [one for one in under_final_names(other.writes) if not one.is_by_product]
+    files = [one for one in changes if one.kind in (Kind.FILE, Kind.LINK)]
+    # The driver of a job writes only its state.
+    telling = [one for one in files if one.is_data] or files
+    if any(one.key in save.files for one in telling) or _derives(job, other, telling):
+        return {}  # a restarted job writes the same last.pt
+
+    since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
+    pause_ns = own[-1].began_ns - since_ns
+    margin_ns = max(2 * MIN_PAUSE_NS, LAG_SHARE * pause_ns)
+    beside: Beside = {}
+    for write in changes:
+        nearest = min(own, key=lambda one: _distance_ns(one, write))
+        is_brief = write.is_open or write.ended_ns - write.began_ns < pause_ns / 2
+        if is_brief and _distance_ns(nearest, write) <= margin_ns:
+            beside.setdefault(nearest, []).append(write)
+    paired = {write for writes in beside.values() for write in writes}
+    strays = [one for one in telling if one not in paired and one.began_ns > own[0].began_ns]
+    met = sum(not set(writes).isdisjoint(telling) for writes in beside.values())
+    has_resumed = any(one.replaced_ns for one in telling) or bool(other.reads and job.resumed_from)
+    is_usual = 2 * met > len(own) and (met > 1 or has_resumed)
+    is_usual &= 2 * len(strays) < len(paired.intersection(telling))
+    # A process that has saved again since did not depend on the job.
+    until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)
+    has_gone_on = any(one.began_ns > until_ns and not one.is_open for one in strays)
+    return beside if is_usual and not has_gone_on else {}
+
+
+def saving_together(
+    first: Writer, beside: Sequence[Writer], others: Iterable[Writer], group_of: GroupOf
+) -> list[Writer]:
+    """Returns the *others* that save with a process, if these and all *beside* it still pause together."""
+    saves = [save for save in saves_of(first.writes, group_of) if save.large][-3:]
+    if len(saves) < 2:
+        return []
+    pause_ns = saves[-1].began_ns - saves[-2].ended_ns
+    margin_ns, since_ns = min(DUE_NS, LAG_SHARE * pause_ns), saves[-2].ended_ns
+
+    def weights_of(writer: Writer) -> list[Write]:
+        return [one for one in writer.writes if one.is_data and one.ended_ns > saves[0].began_ns]
+
+    def is_in_step(writer: Writer) -> bool:
+        weights = weights_of(writer)
+        met = sum(any(_distance_ns(save, one) <= margin_ns for one in weights) for save in saves)
+        return met > set(first.launchers).isdisjoint(writer.launchers)
+
+    found = list(filter(is_in_step, others))
+    busy = (one for writer in (*beside, *found) if found for one in weights_of(writer))
+    longest_ns = 0
+    for write in sorted(busy, key=lambda one: one.began_ns):
+        longest_ns = max(longest_ns, min(write.began_ns, saves[-1].began_ns) - since_ns)
+        since_ns = max(since_ns, write.ended_ns)
+    return found if longest_ns > pause_ns / 2 else []
+
+
+def _distance_ns(save: Burst, write: Write) -> int:
+    return max(save.began_ns - write.ended_ns, write.began_ns - save.ended_ns)
+
+
+def _derives(job: WritingJob, other: Writer, theirs: list[Write]) -> bool:
+    """Returns whether one side has read the new weights of the other before it has saved, as an exporter does."""
+
+    def has_read(readers: Iterable[Writer], writes: list[Write]) -> bool:
+        first_ns = {write.key: write.began_ns for write in reversed(writes)}
+        reads = (read for one in readers for read in one.reads if read.key in first_ns)
+        return any(read.mtime_ns >= first_ns[read.key] for read in reads)
+
+    own = [write for save in job.saves for write in save.large]
+    return has_read(job.writers, theirs) or has_read([other], own)
+
+
+# proof that two processes are one job
+
+
+def _is_of_job(job: WritingJob, other: Writer, theirs: list[Write], parent: Writer | None) -> bool:
+    """Returns whether a launcher has started a process with the job, or it manages the job's checkpoints."""
+    own = [write for save in job.saves for write in save.large]
+    weights = [write for write in theirs if write.is_data]
+    if weights and _trials(weights) != _trials(own):
+        return False  # one allocation of Slurm runs seed_1/ and seed_2/
+    if any(not set(one.launchers).isdisjoint(other.launchers) for one in job.writers):
+        return True
+    family = {one.parent for one in job.writers}
+    has_ended = parent is not None and 0 < parent.ended_ns < other.ended_ns + PARTNER_NS
+    if other.id in family or (other.parent and other.parent in family and has_ended):
+        return True
+    # The driver of Ray Tune deletes the old checkpoint of a trial, and records the new one.
+    inos = {write.ino for write in own}
+    return not weights and any(one.kind is Kind.DELETE and one.ino in inos for one in other.writes)
+
+
+def _is_named_like_a_part(own: list[Write], theirs: list[Write], group_of: GroupOf) -> bool:
+    """Returns True for actor/ and critic/, model_0.pt and model_1.pt, or a.pt and optim.pt, in one run."""
+
+    def runs(files: list[Write]) -> set[str]:
+        groups = {one.key: group_of(one.key) for one in files}
+        paths = (one.directory if one else posixpath.dirname(key) for key, one in groups.items())
+        return set(map(without_part, paths))
+
+    theirs = [write for write in theirs if write.is_data]
+    if runs(own).isdisjoint(runs(theirs)) or _trials(own) != _trials(theirs):
+        return False  # lr_1/last.pt and lr_2/last.pt may be two runs
+    is_alike = not {one.role for one in own}.isdisjoint(one.role for one in theirs)
+    optimizers = [any(is_optimizer(one.key) for one in files) for files in (own, theirs)]
+    homes = {posixpath.dirname(one.key) for one in own}
+    is_apart = homes.isdisjoint(posixpath.dirname(one.key) for one in theirs)
+    return is_alike or is_apart or sum(optimizers) == 1 or are_parts([*own, *theirs])
+
+
+def _trials(files: list[Write]) -> set[str]:
+    return {name for file in files for name in jobs_in(file.key)}
+
+
+def _in_sweep(files: list[Write]) -> bool:
+    """Returns True for 0/ and 1/, which may be ranks as well as runs."""
+    return any(posixpath.basename(posixpath.dirname(one.key)).isdigit() for one in files)
+
+
+def are_parts(files: list[Write]) -> bool:
+    """Returns whether all files are named like actor.pt and critic.pt."""
+    stems = (posixpath.splitext(file.key)[0] for file in files)
+    return all(
+        without_part("run/" + stem) == without_part(posixpath.dirname("run/" + stem))
+        for stem in stems
+    )
+
+
+def _joined(decision: Decision, partner: Writer, beside: Beside) -> Decision:
+    """Returns a decision in which the changes of a partner are parts of the job's saves."""
+    job, roles = decision.job, set(decision.save.large_roles)
+    roles.update(one.role for writes in beside.values() for one in writes if one.is_data)
+    joined = {}
+    for save in job.saves:
+        writes = sorted((*save.writes, *beside.get(save, ())), key=lambda one: one.began_ns)
+        joined[save] = Burst(writes, roles, save.ended_by, save.ends, save.followers)
+    later = (save for save in beside if save.began_ns >= decision.save.began_ns)
+    return decision._replace(
+        job=job._replace(writers=[*job.writers, partner], saves=list(joined.values())),
+        save=joined[decision.save],
+        writes=[*decision.writes, *(write for save in later for write in beside[save])],
+    )
+
+
+# one command for each file
+
+
+def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
+    """Keeps the file of a dead command from returning alone, if its script runs one command for each file.
+
+    They may as well be independent, as vit.pt and cnn.pt are. So the finished file stays too.
+    """
+    job, child = decision.job, decision.job.first_end
+    own = [file for file in state_of_child(child) if file.key == decision.key]
+    if len(own) != 1 or child.parent is None or decision.is_loss:
+        return decision
+    (torn,), undone = own, {write.key for write in decision.writes}
+    siblings = (
+        one
+        for one in job.neighbours
+        if one.parent == child.parent or 0 < one.ended_ns < child.born_ns
+    )
+    files = [file for one in siblings for file in state_of_child(one) if file.key not in undone]
+    files = [file for file in files if _run_of(file) == _run_of(torn)]
+    for file in files:
+        is_new = file.ended_ns > (torn.began_ns + (torn.replaced_ns or 0)) // 2
+        if is_new and _was_beside(torn, file, file.replaced_ns or 0):
+            return decision._replace(unproven=[*decision.unproven, (torn.ended_ns, [file])])
+    may_follow = any(_was_beside(torn, file, file.ended_ns) for file in files)
+    if may_follow and now_ns < child.ended_ns + PARTNER_NS:
+        # The script may go on to optim.pt.
+        known = (*job.writers, *job.neighbours)
+        parents = (one for one in known if one.id == child.parent and not one.ended_ns)
+        return decision._replace(job=job._replace(awaited=[*job.awaited, *parents]))
+    return decision
+
+
+def _was_beside(torn: Write, other: Write, mtime_ns: int) -> bool:
+    """Returns whether a version of another file was written together with the one that *torn* has replaced."""
+    old_ns = torn.replaced_ns or 0
+    longest_ns = HELPER_NS + DUE_SAVES * (other.ended_ns - other.began_ns)
+    lag_ns = min(longest_ns, LAG_SHARE * (torn.began_ns - old_ns))
+    return abs(mtime_ns - old_ns) <= max(2 * MIN_PAUSE_NS, lag_ns)
+
+
+def _run_of(file: Write) -> tuple[str, ...]:
+    return without_part(posixpath.dirname(file.key)), *jobs_in(file.key)
