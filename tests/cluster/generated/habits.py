@@ -118,6 +118,7 @@ class JobHabits:
         self.samplers = pick(0, 0, 0, 0, 0, 2)  # further processes, never quiet together
         self.persist = pick(*6 * ["always"], "latest", "every 2nd")
         self.force = None
+        self.tag = ""  # tells its weights from those of another job with the same names
         self.end_bytes = 0  # the size of a marker or a pointer, if it is large
         self.swaps_best = ""  # before or after each save, for one with a new number
         self.rewrites = False
@@ -182,7 +183,7 @@ class JobHabits:
     def weights(self, stem, save):
         size = self.size * (2 if stem.startswith("optim") else 1)
         size = int(size * self.growth) if save > self.resumes_after else size
-        return Contents(f"{stem} of save {save}", save, self.suffix, size)
+        return Contents(f"{stem} of save {save}{self.tag}", save, self.suffix, size)
 
     def ranks_of(self, save):
         return self.ranks if save > self.resumes_after else self.old_ranks

@@ -13,6 +13,14 @@ resized    it has resumed with other ranks and sizes, beside a reader that is ki
 copied     it copies each save to last/ after `latest`, and may export a model before it
 locked     it holds a lock or sets a flag around each save
 
+final-model    its last save has fewer files, and it fails within 60 s, maybe inside a report or an export
+outputs        it finishes frames_5.h5 before, inside or after each save
+trials         each trial of a sweep deletes its checkpoint when it ends
+early-state    it writes state.json once or twice, some seconds before or after the weights
+in-step        processes with random names save together, maybe with a launcher or a driver
+siblings       independent jobs save in sibling directories, each at its own pace
+in-step-lost, siblings-lost   one of three nodes is lost, with its last closed files
+
 "declared" marks the faults of jobs with `commit` or a framework's marker.
 """
 
@@ -20,26 +28,39 @@ import argparse
 import functools
 import random
 from collections import Counter
+from typing import NamedTuple
 
-from tests.cluster.generated.habits import ERROR, MIXTURE, SPECIAL, special_habits
-from tests.cluster.generated.oracle import (
-    LOCK_RETURNS,
-    NEVER_EXISTED,
-    TAKES_WHOLE_FILE,
-    StateOracle,
+from tests.cluster.generated.faults import (
+    BROKEN_ACCEPTED,
+    LOCK_STAYS,
+    MISNAMED,
+    NO_RESUME,
+    OTHERS_WORK,
+    ROWS,
+    WHOLE_UNDONE,
+    faults_of,
+    resumes,
+    rows_of,
 )
-from tests.cluster.generated.planned import RecordedJob
+from tests.cluster.generated.habits import SPECIAL, special_habits
+from tests.cluster.generated.oracle import StateOracle
+from tests.cluster.generated.planned import RecordedJob, RecordedWorkload
 from tests.cluster.generated.script import JobScript
+from tests.cluster.generated.simulated import simulate_workload
 from tests.cluster.generated.trees import SWEEP, Contents, JobCall
+from tests.cluster.generated.workload_kinds import WORKLOADS
+from tests.cluster.generated.workload_oracle import WorkloadOracle
 
 KINDS = "even", "uneven", "two-kinds", "chatty", "sweep", *SPECIAL
 KILLS = 6  # of each job
 PROGRESS = "progress.json"
-NO_RESUME = "does not resume"
-MADE_WORSE, SAVE_LOST, OTHERS_WORK = "made worse", "loses a finished save", "undoes another job"
-MISNAMED = "names a save that does not load"
-LOCK_STAYS = "leaves the lock of an undone save"
-WHOLE_UNDONE, BROKEN_ACCEPTED = "undoes a whole save", "accepts a broken save"
+
+
+class Kill(NamedTuple):
+    seed: int
+    done: int
+    is_declared: bool
+    faults: list[str]
 
 
 class _TwoKinds:
@@ -59,6 +80,7 @@ class KilledJob:
         pauses_s = [begin_s - script.pause_s for begin_s in script._begins_s.values()]
         if kind in ("uneven", "two-kinds"):
             self._stretch(pauses_s)
+        self.is_declared = script.habits.is_declared
         self._progress = []
         for began_s in pauses_s if kind == "chatty" else ():
             for at_s in (began_s + 7 + 10 * turn for turn in range(9)):
@@ -83,6 +105,18 @@ class KilledJob:
     def _oracle(self):
         return StateOracle(self.script)
 
+    def moments(self):
+        """Returns the numbers of calls after which to kill the job."""
+        script = self.script
+        if script.final:
+            return [script.stop]
+        first, *_, last = script.ends
+        if resumed := script.habits.resumes_after:
+            # from the last load to the end of the second save since
+            first = max(at for at, call in enumerate(script.calls, 1) if call.kind == "load")
+            last = script.ends[resumed + 1]
+        return random.Random(script.seed).sample(range(first, last), min(KILLS, last - first))
+
     def killed(self, done):
         """Returns the script, which now fails after a number of calls."""
         script = self.script
@@ -103,7 +137,7 @@ class KilledJob:
         decision, habits = record.decision(script.fails_at_s), script.habits
         tree, named = record.recovered(decision)
         if tree is None:
-            if _resumes(habits.load(plain)) or (script.final and not habits.has_commit):
+            if resumes(habits.load(plain)) or (script.final and not habits.has_commit):
                 return []
             return [NO_RESUME] + [BROKEN_ACCEPTED] * (habits.is_declared and decision.is_complete)
         tree.pop(PROGRESS, None)
@@ -114,62 +148,60 @@ class KilledJob:
             OTHERS_WORK: is_touched,
             LOCK_STAYS: habits.lock not in ("", "flock")
             and any(key.rstrip("/") == habits.lock_of(found.saves + 1) for key in tree),
-            MISNAMED: _resumes(found.loads) and not habits.is_of_save(named, found.loads),
-            WHOLE_UNDONE: habits.is_declared
-            and _resumes(found.loads)
-            and found.loads < found.saves,
+            MISNAMED: resumes(found.loads) and not habits.is_of_save(named, found.loads),
+            WHOLE_UNDONE: habits.is_declared and resumes(found.loads) and found.loads < found.saves,
         }
         return faults_of(found) + [fault for fault, applies in faults.items() if applies]
 
 
-def _resumes(loads):
-    return isinstance(loads, int) and loads > 0
+class KilledWorkload:
+    """Like KilledJob, for one of WORKLOADS. *has_keeper*: play it on the virtual clock."""
+
+    def __init__(self, kind, seed, *, has_keeper=False):
+        self.script, self._has_keeper = WORKLOADS[kind](seed), has_keeper
+        self.is_declared = self.script.is_declared
+        self._oracle = WorkloadOracle(self.script)
+
+    def moments(self):
+        return self.script.moments(KILLS)
+
+    def faults(self, done):
+        self.script.fail_after(done)
+        if self._has_keeper:
+            return simulate_workload(self.script)
+        record = RecordedWorkload(self.script)
+        return self._oracle.faults(record.after_recoveries(), record.lost_paths)
 
 
-def faults_of(judgement):
-    """Compares the save that loads with that of the plain directory. An error is better than a mixture."""
-    loads, plain = judgement.loads, judgement.loads_without_ckptfs
-    faults = {
-        NO_RESUME: not _resumes(loads),
-        MADE_WORSE: (_resumes(plain) and not _resumes(loads))
-        or (plain == ERROR and loads in (MIXTURE, 0)),
-        SAVE_LOST: _resumes(plain) and _resumes(loads) and loads < min(plain, judgement.saves),
-        NEVER_EXISTED: NEVER_EXISTED in judgement.faults,
-        TAKES_WHOLE_FILE: TAKES_WHOLE_FILE in judgement.faults,
-        LOCK_RETURNS: LOCK_RETURNS in judgement.faults,
-    }
-    return [fault for fault, applies in faults.items() if applies]
-
-
-def kills(kind, seeds):
-    """Yields the seed, the number of calls and the faults of each kill."""
+def kills(kind, seeds, **options):
+    """Yields some kills of the job of each seed."""
     for seed in seeds:
-        job = KilledJob(kind, seed)
-        first, *_, last = job.script.ends
-        if resumed := job.script.habits.resumes_after:
-            # from the last load to the end of the second save since
-            first = max(at for at, call in enumerate(job.script.calls, 1) if call.kind == "load")
-            last = job.script.ends[resumed + 1]
-        moments = random.Random(seed).sample(range(first, last), min(KILLS, last - first))
-        for done in [job.script.stop] if job.script.final else moments:
-            yield seed, done, job.faults(done)
+        job = KilledWorkload(kind, seed, **options) if kind in WORKLOADS else KilledJob(kind, seed)
+        for done in job.moments():
+            yield Kill(seed, done, job.is_declared, job.faults(done))
 
 
 def main():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("kind", choices=KINDS)
+    parser.add_argument("kind", choices=(*KINDS, *WORKLOADS))
     parser.add_argument("first", type=int, help="the first seed")
     parser.add_argument("end", type=int)
+    parser.add_argument(
+        "--keeper", action="store_true", help="use the virtual clock (from final-model on)"
+    )
     options, counts = parser.parse_args(), Counter()
-    for seed, done, faults in kills(options.kind, range(options.first, options.end)):
-        is_declared = KilledJob(options.kind, seed).script.habits.is_declared if faults else False
-        faults = [f"{fault} (declared)" if is_declared else fault for fault in faults]
-        counts.update(["kills", *faults])
-        if faults:
-            print(f"seed {seed}, after {done} calls: {', '.join(faults)}")
-    print(dict(counts))
+    if options.keeper and options.kind not in WORKLOADS:
+        parser.error("for the keeper with this kind, use python -m tests.cluster.generated")
+    seeds = range(options.first, options.end)
+    for kill in kills(options.kind, seeds, has_keeper=options.keeper):
+        counts.update(["kills", *rows_of(kill.faults, is_declared=kill.is_declared)])
+        if kill.faults:
+            faults = ", ".join(kill.faults) + " (declared)" * kill.is_declared
+            print(f"seed {kill.seed}, after {kill.done} calls: {faults}", flush=True)
+    for row in "kills", *ROWS:
+        print(f"{counts[row]:6} {row}")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Kills a generated job at any call, and plans its recovery with the pure rules alone. Every old version can return.
 
-That is a hundred times faster than the virtual clock, but has no keeper, no lessons about names, and no lost files.
+That is a hundred times faster than the virtual clock, but has no keeper and no lessons about names.
+A file that is open on a lost node is torn here. In a cluster, its old version may show instead.
 """
 
 import functools
@@ -11,13 +12,13 @@ from collections import defaultdict
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import SavedFile, WholeSave, replace
 from fs.writers.declared import Commit, ends_a_save
-from fs.writers.writes import FileRead, Kind, Write, Writer, role_in_job
+from fs.writers.writes import NODE_LOST, FileRead, Kind, Write, Writer, role_in_job
 from replicator.saves.recovery_rules.comparison import Facts, Precedent
 from replicator.saves.recovery_rules.jobs import job_of, with_saves
 from replicator.saves.recovery_rules.last_save import decide
 from replicator.saves.recovery_rules.partners import with_partners
 from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, plan_undo
-from tests.cluster.generated.trees import DIRECTORY, TORN, below
+from tests.cluster.generated.trees import DIRECTORY, TORN, UNREADABLE, below
 
 group_of = functools.cache(recognise)
 
@@ -35,6 +36,7 @@ class RecordedJob:
         self._last_of = {}  # by inode: the number of the call that has opened it
         self._reads, self._killed_s = defaultdict(dict), {}  # by process
         self._kept = []  # the save of an earlier job
+        self._lost = set()  # the ids of versions without a copy
         calls = sorted([*script.calls[:done], *other], key=lambda call: call.at_s)
         for number, call in enumerate(calls, 1):
             if call.kind == "load":
@@ -43,7 +45,7 @@ class RecordedJob:
             elif call.kind == "kill":
                 self._killed_s[call.process] = call.at_s
                 self._kept = [Kept(self._checkpoint(script.habits.resumes_after))]
-            elif call.kind not in ("log", "wait"):
+            elif call.kind not in ("log", "wait", "exit"):
                 self._make(number, call)
 
     def _put(self, key, ino, at_ns, contents, size=0):
@@ -106,19 +108,26 @@ class RecordedJob:
     def writes_of(self, rank):
         return tuple(one for one in self._writes.values() if one.writer == (0, rank))
 
-    def decision(self, killed_s):
-        writers = {}
-        for rank in range(self._script.processes):
-            own = self.writes_of(rank)
-            born_s, ended_s = self._script.born_s.get(rank, 0), self._killed_s.get(rank, killed_s)
-            life = to_ns(born_s), None, to_ns(ended_s), signal.SIGKILL
-            reads = tuple(self._reads[rank].values())
-            loaded = tuple(read.key for read in reads)
-            writers[0, rank] = Writer(
-                (0, rank), rank + 1, "python", *life, loaded, own, reads=reads
-            )
+    def _writer(self, rank, killed_s):
+        born_s, ended_s = self._script.born_s.get(rank, 0), self._killed_s.get(rank, killed_s)
+        life = to_ns(born_s), None, to_ns(ended_s), signal.SIGKILL
+        reads = tuple(self._reads[rank].values())
+        loaded, own = tuple(read.key for read in reads), self.writes_of(rank)
+        return Writer((0, rank), rank + 1, "python", *life, loaded, own, reads=reads)
+
+    def _is_lost(self, file):
+        return file.id in self._lost
+
+    def decision(self, killed_s, first=0):
+        """Decides about the job of the process *first*."""
+        ranks = (
+            rank
+            for rank in range(self._script.processes)
+            if self._script.born_s.get(rank, 0) <= killed_s
+        )
+        writers = {(0, rank): self._writer(rank, killed_s) for rank in ranks}
         commit = self._script.habits.rule().get("commit", "")
-        job = job_of(writers[0, 0], writers, group_of, commit)
+        job = job_of(writers[0, first], writers, group_of, commit)
         if commit and self._kept:  # the keeper also finds the commit of the job before
             files = self._kept[0].files()
             found = [
@@ -127,14 +136,22 @@ class RecordedJob:
                 if ends_a_save(commit, one.key)
             ]
             job = with_saves(job, group_of, commit, found)
-        decision = decide(job, Facts(group_of=group_of, commit=commit, loaded=self._loaded()))
+        lost = {
+            write
+            for save in job.saves
+            for write in save.files.values()
+            if (file := self._now.get(write.key)) and self._is_lost(file) and write.has_made(file)
+        }
+        decision = decide(
+            job, Facts(lost=lost, group_of=group_of, commit=commit, loaded=self._loaded())
+        )
         if not decision.writes:
             return decision
         return with_partners(decision, list(writers.values()), group_of, to_ns(killed_s))
 
     def recovered(self, decision):
-        """Returns the contents by path after the recovery (None: it changes nothing), and the save that it names."""
-        now = dict(self._now)
+        """Executes a recovery. Returns the contents by path (None: it changes nothing), and the save that it names."""
+        now = self._now
         scene = Scene(
             now,
             {
@@ -145,10 +162,10 @@ class RecordedJob:
             own=self._kept,
             others=[],
             unrecorded=[],
-            is_lost=lambda file: False,
+            is_lost=self._is_lost,
             last_write=lambda file: self._writes.get(self._last_of.get(file.ino)),
             group_of=group_of,
-            unproven=self._closed,
+            unproven=[file for file in self._closed if not self._is_lost(file)],
         )
         if not decision.writes or isinstance(plan := plan_undo(decision, scene), UndoRefusal):
             return None, ""
@@ -156,6 +173,42 @@ class RecordedJob:
             for path in below(now, entry.key.rstrip("/")):
                 del now[path]
         now |= {file.key: file for file, _ in plan.restored}
+        return self._tree(), plan.path
+
+    def _tree(self):
+        now = self._now
         above = {key[: at + 1] for key in now for at, letter in enumerate(key) if letter == "/"}
-        tree = {key: self._contents[file.id] for key, file in now.items()}
-        return tree | dict.fromkeys(above, DIRECTORY), plan.path
+        tree = {
+            key: UNREADABLE if self._is_lost(file) else self._contents[file.id]
+            for key, file in now.items()
+        }
+        return tree | dict.fromkeys(above, DIRECTORY)
+
+
+class RecordedWorkload(RecordedJob):
+    """A workload at its failure. *lost_paths*: the names of the closed files without a copy."""
+
+    def __init__(self, script):
+        super().__init__(script, script.stop)
+        calls = script.calls[: script.stop]
+        self._exited_s = {call.process: call.at_s for call in calls if call.kind == "exit"}
+        recent = {to_ns(call.at_s) for call in script.last_closes(script.copy_s)}
+        self._lost = {file.id for file in self._closed if file.mtime_ns in recent}
+        self.lost_paths = {key for key, file in self._now.items() if self._is_lost(file)}
+
+    def _writer(self, rank, killed_s):
+        writer = super()._writer(rank, self._exited_s.get(rank, killed_s))
+        status = NODE_LOST if self._script.is_on_lost_node(rank) else writer.status
+        status = 0 if rank in self._exited_s else status
+        return replace(writer, status=status, launchers=self._script.launchers)
+
+    def after_recoveries(self):
+        """Recovers the job of each dead process, the last active one first. Returns the contents by path."""
+        killed_s, seen = self._script.fails_at_s, set(self._exited_s)
+        writers = [self._writer(rank, killed_s) for rank in range(self._script.processes)]
+        for writer in sorted(writers, key=lambda one: -one.active_ns):
+            if writer.writes and writer.id[1] not in seen:
+                decision = self.decision(killed_s, writer.id[1])
+                if self.recovered(decision)[0] is not None:
+                    seen.update(one.id[1] for one in decision.job.writers)
+        return self._tree()

@@ -8,6 +8,8 @@ from fs.checkpoints.names import ASIDE
 from fs.storage.base import HIDDEN
 from tests.cluster.generated.oracle import StateOracle
 from tests.cluster.generated.trees import DIRECTORY, UNREADABLE, BeingWritten, Contents
+from tests.cluster.generated.workload import NODES
+from tests.cluster.generated.workload_oracle import WorkloadOracle
 from tests.support.virtual import network
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
@@ -20,6 +22,7 @@ HELD_BACK = "a declared save waits for more than its upload"
 DESTROYS, UNNAMED = "whole weights are neither in place nor stored aside", "moves weights unnamed"
 PEERS_FASTER = COPIES_FASTER = 10  # than the store
 RESTART_S, PATIENCE_S = 20, 40
+UNCOPIED_S = 20  # a file of a workload has a second copy this long after its close
 # A store that needs this share of a pause for a save has it after this time: a rotation delays a cut by 2 s.
 FAST_UPLOAD, UPLOAD_S = 0.002, 5
 
@@ -49,6 +52,21 @@ def simulate(
     }
     next(iter(judged.values())).faults.extend(sorted(of_bucket))
     return judged
+
+
+def simulate_workload(script, *, is_traced=False):
+    """Returns the faults of a workload after its failure."""
+    faults, loss = set(), "one" if script.loses_node else "job"
+    nodes = NODES if script.is_spread else 1
+
+    async def story(cluster):
+        return await WorkloadPlay(cluster, script, faults).run(loss, nodes, script.stop, False)
+
+    found = run_script(story, script, nodes, is_traced=is_traced)["mount"]
+    oracle, recent = WorkloadOracle(script), script.last_closes(UNCOPIED_S)
+    contents = {call.argument for call in recent}
+    lost = {path for path, one in oracle.states[script.stop].items() if one in contents}
+    return oracle.faults(oracle.identify(found), lost) + sorted(faults)
 
 
 def passing_faults(script, nodes=None, *, is_one_unit=False):
@@ -109,6 +127,9 @@ class Play:
         await cluster.network.travel()
         cluster.clock.touch()
 
+    def _start(self, node):
+        return Process(node)
+
     async def until_failure(self, count, done, is_one_unit=False):
         """Plays some calls on a number of nodes. Returns those, and the running processes."""
         cluster, script = self._cluster, self._script
@@ -121,20 +142,20 @@ class Play:
             node.parts.copies.on_pressure(True, False)
         random.Random(script.seed).shuffle(nodes)
         early = (number for number in range(script.processes) if number not in script.born_s)
-        processes = {number: Process(nodes[number % count]) for number in early}
+        processes = {number: self._start(nodes[number % count]) for number in early}
         now_s = 0
         for call in script.calls[:done]:
             await self._pause(call.at_s - now_s)
             now_s = call.at_s
             if call.process not in processes:
-                processes[call.process] = Process(nodes[call.process % count])
+                processes[call.process] = self._start(nodes[call.process % count])
             self._check_keeper()
             if call.kind == "open" and call.argument.size and "best" not in call.path:
                 self._begun_ns.setdefault(call.argument.save, cluster.clock.time_ns())
             cluster.trace("job:", call.process, call.kind, call.path, call.argument or "")
             await self._make(processes[call.process], call)
             self.done += 1
-            if call.kind == "kill":
+            if call.kind in ("kill", "exit"):
                 del processes[call.process]
         await self._pause(max(0, script.fails_at_s - now_s))
         self._check_bucket()
@@ -250,6 +271,8 @@ class Play:
                 await process.read(path)
             case "kill":
                 await process.kill()
+            case "exit":
+                await process.exit()
             case "rename":
                 await process.rename(path, call.argument)
             case "symlink":
@@ -270,3 +293,13 @@ class Play:
             except OSError:
                 found[path] = UNREADABLE
         return found
+
+
+class WorkloadPlay(Play):
+    def _start(self, node):
+        process = Process(node)
+        node.parts.core.own_files.journal.note_launchers(process.pid, self._script.launchers)
+        return process
+
+    def _check_keeper(self):
+        """Checks nothing, because the saves of a workload have no common numbers."""
