@@ -12,6 +12,7 @@ from fs.checkpoints.habit import opening_files
 from fs.checkpoints.records import SavedFile
 from fs.writers.writes import SECOND_NS, Write, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
+from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.recovery_rules.jobs import HELPER_NS
 from replicator.saves.recovery_rules.undo import UndoRefusal
 
@@ -20,9 +21,12 @@ def note_divided_save(series: KeptSeries, is_stored: Callable[[SavedFile], bool]
     """Advances `begun_ns` to the last file that a usual one has followed, if a cut may divide their save."""
     history = series.history
     for save in history.saves[-2:]:
-        files = [one for one in history.usual_files(save) if one.mtime_ns >= save.first_ns]
+        since_ns, until_ns = save.first_ns, save.last_ns + DUE_NS
+        files = [one for one in history.usual_files(save) if since_ns <= one.mtime_ns <= until_ns]
         before = history.predecessor_of(save)
-        opened = (history.name_of(one.key) for one in save.listing.writing)
+        opened = (
+            history.name_of(one.key) for one in save.listing.writing if one.key not in save.written
+        )
         is_writing = before is not None and not before.names.keys().isdisjoint(opened)
         times_ns = sorted({file.mtime_ns for file in files})[: None if is_writing else -1]
         if not times_ns or times_ns[-1] <= series.begun_ns:

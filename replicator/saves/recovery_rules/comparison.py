@@ -269,21 +269,29 @@ class ComparedSave:
 
     @functools.cached_property
     def staged_part(self) -> Write | None:
-        """A file that the job has left under the temporary name of one that the save lacks."""
-        lacking = set(map(role_in_job, self.missing)) if self.earlier else set()
-        models = [
-            one for save in self.earlier for one in save.files.values() if one.role in lacking
-        ]
-        names = {
-            name(one.source) for one in models if one.source for name in (role_in_job, name_shape)
-        }
+        """A file that the save lacks, and that the job has left open, or under a temporary name."""
+        lacking = set(map(role_in_job, self.missing))
+        models = (one for save in self.earlier for one in save.files.values())
+        sources = [one.source for one in models if one.source and one.role in lacking]
         left: dict[str, Write] = {}
-        for write in (one for writer in self.job.writers if names for one in writer.writes):
+        for write in (one for writer in self.job.writers if lacking for one in writer.writes):
             left.pop(write.source or write.key, None)
             if write.kind is Kind.FILE and write.ended_ns >= self.save.began_ns:
                 left[write.key] = write
-        own = (one for key, one in left.items() if key not in self.save.files)
-        return next((one for one in own if {one.role, name_shape(one.key)} & names), None)
+
+        def is_part(write: Write) -> bool:
+            if write.role in lacking:
+                return write.is_open and write.began_ns >= self.save.began_ns
+            if is_staged(write.key) and write.role.startswith(tuple(lacking)):
+                return True
+            shape = name_shape(write.key)
+            return any(
+                role_in_job(one) == write.role or name_shape(one) == shape for one in sources
+            )
+
+        return next(
+            (one for key, one in left.items() if key not in self.sizes and is_part(one)), None
+        )
 
     def usual_size(self, file: Write) -> int:
         return min(self.usual.get(file.role, {}).values(), default=0)

@@ -67,7 +67,9 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             # A thread still wrote step_4/, and step_5/ is not complete either.
             other = _decide(case)
             decision = other if other.writes else decision
-    return decision if decision.writes else _by_torn_new_name(last) or decision
+    # A torn ema.pt shows the next job that model.pt lacks its optim.pt.
+    is_sign = decision.is_doubt and any(one.replaced_ns is not None for one in last.save.large)
+    return decision if decision.writes or is_sign else _by_torn_new_name(last) or decision
 
 
 def _has_delivered(save: Burst, rank: WriterId, since_ns: int) -> bool:

@@ -77,31 +77,37 @@ class Moment:
 
     def _leave_outputs(self) -> None:
         """Takes frames_5.h5 out of the save that has followed it."""
-        decision = self._decision
+        decision, group_of = self._decision, self._group_of
         deleted = {write.role for write in self._changes if write.kind is Kind.DELETE}
-        made = tuple(one.key for one in self.undone if one.kind is Kind.DIRECTORY)
-        own = self._group_of(decision.key)
+        files = [write for write in self.undone if write.kind is Kind.FILE]
 
-        def may_be_output(write: Write) -> bool:
-            if write.kind is not Kind.FILE or write.replaced_ns is not None or write.is_open:
-                return False
-            if write.key == decision.key or write.role in deleted or self._is_state(write):
-                return False
-            if group := self._group_of(write.key):
-                return own is not None and group.series != own.series and self._is_data(write)
-            is_marker = is_named_like_marker(write.key)
-            return not (is_marker or self._is_by_product(write) or _is_sibling(write, decision.key))
+        def is_of_save(write: Write) -> bool:
+            is_broken = write.is_open or write.role == role_in_job(decision.key)
+            if is_broken or write.replaced_ns is not None or write.role in deleted:
+                return True
+            if group_of(write.key):
+                return not is_named_like_data(write.key)
+            return self._is_state(write) or is_named_like_marker(write.key)
 
-        for write in filter(may_be_output, list(self.undone)):
-            if write.key.startswith(made) and decision.key.startswith(posixpath.dirname(write.key)):
-                continue  # v5/a.bin goes with v5/
-            if self._is_data(write) or not write.is_data or decision.save.is_committed is not None:
-                self.undone.remove(write)
-            elif not (write.key.startswith(made) or decision.is_first):
+        parts = list(filter(is_of_save, files))
+        if decision.is_first or not any(map(self._is_weights, parts)):
+            return
+        # v5/a.bin goes with v5/model.pt, and foo_5.ubj with bar_5.ubj.
+        made = {one.key for one in self.undone if one.kind is Kind.DIRECTORY}
+        homes = {group.entry + "/" for one in parts if (group := group_of(one.key))}
+        homes |= {home for home in made if any(one.key.startswith(home) for one in parts)}
+        alike = {_likeness(one.key) for one in parts}
+        for write in (one for one in files if one not in parts):
+            if write.key.startswith(tuple(homes)) or self._is_by_product(write):
+                continue
+            is_output = (
+                is_named_like_data(write.key) or kind_of(write.key, write.size) is not WEIGHTS
+            )
+            if not is_output and _likeness(write.key) in alike:
+                continue
+            if not is_output and decision.save.is_committed is None:
                 raise NoMoment(f"{write.key} may be a finished result, or a part of that save")
-
-    def _is_data(self, write: Write) -> bool:
-        return is_named_like_data(write.key) or kind_of(write.key, write.size) is not WEIGHTS
+            self.undone.remove(write)
 
     def _place_small_files(self) -> None:
         """Finds out whether each version of state.json has ended the save before, or has begun the broken one."""
@@ -127,11 +133,14 @@ class Moment:
             if max(map(len, between)) > CHATTY:
                 self._chatty.add(key)
             last = between[-1]
+            is_known = is_tracker(key) and self._group_of(self._decision.key)
+            if not (last or is_known) and any(between[-2:]) and self._is_overtaken(own[-1]):
+                raise NoMoment(f"{key} may have ended the save before, and would be undone too")
             if key in self._chatty or not last or last[-1].replaced_ns is None:
                 continue
             if declared.issuperset(last) or self._group_of(key) or self._is_by_product(last[0]):
                 continue
-            if is_tracker(key) and self._group_of(self._decision.key):
+            if is_known:
                 continue  # the keeper reads the text of `latest`
             alike = [
                 pair for pair in zip(pauses, between, strict=True) if len(pair[1]) == len(last)
@@ -147,6 +156,11 @@ class Moment:
                 self._chatty.add(key)  # or the config.yaml of a job that has just started
             else:
                 raise NoMoment(f"{key} may belong to that save, or to the one before")
+
+    def _is_overtaken(self, write: Write) -> bool:
+        """Returns whether a thread has set CURRENT to v4/ while its process was writing v5/."""
+        torn = (one for one in self.undone if one.is_open and self._is_weights(one))
+        return any(one.writer == write.writer and one.began_ns < write.began_ns for one in torn)
 
     def _divide(self, versions: list[Write], first: int) -> None:
         """Undoes the versions of a small file from the position *first* on."""
@@ -251,13 +265,10 @@ class Ahead(NoMoment):
         self.key = key
 
 
-def _is_sibling(write: Write, key: str) -> bool:
-    """Returns whether two files are named like foo_5.ubj and bar_5.ubj."""
-    own, other = (
-        (posixpath.dirname(one), posixpath.splitext(one)[1], _NUMBER.findall(one)[:1])
-        for one in (write.key, key)
-    )
-    return write.role == role_in_job(key) or (own == other and not is_named_like_data(write.key))
+def _likeness(key: str) -> tuple[str, ...]:
+    """Returns what foo_5.ubj and bar_5.ubj have in common."""
+    directory, name = posixpath.split(key)
+    return directory, posixpath.splitext(name)[1], *_NUMBER.findall(name)[:1]
 
 
 def _count_opening(
@@ -274,14 +285,20 @@ def _count_opening(
     # The job trains in the longest gap.
     second_ns, longest_ns = sorted(gaps_ns)[-2:]
     count = len(gaps_ns) - 1 - gaps_ns.index(longest_ns)
-    if early is None:
-        return count if longest_ns >= 2 * second_ns else None
-    if count == early:
-        return count if count == 0 or len(gaps_ns) == 2 or longest_ns >= 2 * second_ns else None
-    if early == 0 and len(gaps_ns) == 2 and gaps_ns[-1] > SECOND_NS:
+    is_clear, total = longest_ns >= 2 * second_ns, len(gaps_ns) - 1
+    at_once = sum(1 for _ in itertools.takewhile(lambda ns: ns <= SECOND_NS, gaps_ns[:-1]))
+    if early == count or (is_clear and early is None):
+        return count
+    if at_once:
+        # The job also writes state.json at its start, or between its saves.
+        return (
+            total - at_once
+            if total == at_once or not is_clear or count == total - at_once
+            else None
+        )
+    if early == 0 and total == 1 and gaps_ns[-1] > SECOND_NS:
         return 0  # a long validation comes between the weights and state.json
-    # The job also writes state.json at its start.
-    return 0 if count == 0 and sum(gaps_ns[:-1]) <= SECOND_NS else None
+    return total if early == total > 1 and not is_clear else None
 
 
 def _deletes_first(saves: list[Burst], deletion: Write) -> bool:

@@ -16,7 +16,7 @@ from fs.checkpoints.learning import without_part
 from fs.checkpoints.names import jobs_in
 from fs.checkpoints.vocabulary import is_optimizer
 from fs.writers.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
-from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer
+from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS, DUE_SAVES
 from replicator.saves.recovery_rules.jobs import HELPER_NS, WritingJob, state_of_child
 from replicator.saves.recovery_rules.last_save import Decision
@@ -43,12 +43,13 @@ def with_partners(
             continue
         theirs = [write for writes in beside.values() for write in writes]
         is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
-        is_of_job = _is_of_job(job, other, theirs, parents.get(other.parent or other.id))
+        is_of_job = _is_of_job(job, other, theirs, parents.get(other.parent or other.id), group_of)
         if not other.ended_ns:
             # The writer of actor/ may hang for long without its critic. A sweep starts its failed trial again.
             may_hang = is_of_job and job.first_end.status == NODE_LOST
             is_news_due = now_ns < job.first_end.ended_ns + SECOND_NS
-            if may_hang or is_news_due or not is_wanted or (is_part and not _in_sweep(theirs)):
+            is_awaited = (is_part and not _in_sweep(theirs)) or may_hang
+            if is_awaited or is_news_due or not (is_wanted or _is_beside(decision.save, theirs)):
                 decision = decision._replace(job=job._replace(awaited=[*job.awaited, other]))
         elif is_part or (is_of_job and not other.has_ended_well):
             decision = _joined(decision, other, beside)
@@ -142,8 +143,10 @@ def _derives(job: WritingJob, other: Writer, theirs: list[Write]) -> bool:
 # proof that two processes are one job
 
 
-def _is_of_job(job: WritingJob, other: Writer, theirs: list[Write], parent: Writer | None) -> bool:
-    """Returns whether a launcher has started a process with the job, or it manages the job's checkpoints."""
+def _is_of_job(
+    job: WritingJob, other: Writer, theirs: list[Write], parent: Writer | None, group_of: GroupOf
+) -> bool:
+    """Returns whether a launcher has started a process with the job, or it changes the job's checkpoints."""
     own = [write for save in job.saves for write in save.large]
     weights = [write for write in theirs if write.is_data]
     if weights and _trials(weights) != _trials(own):
@@ -154,6 +157,9 @@ def _is_of_job(job: WritingJob, other: Writer, theirs: list[Write], parent: Writ
     has_ended = parent is not None and 0 < parent.ended_ns < other.ended_ns + PARTNER_NS
     if other.id in family or (other.parent and other.parent in family and has_ended):
         return True
+    homes = {group.entry for write in own if (group := group_of(write.key))}
+    if any((group := group_of(one.key)) and group.entry in homes for one in weights):
+        return True  # both write into step_5/
     # The driver of Ray Tune deletes the old checkpoint of a trial, and records the new one.
     inos = {write.ino for write in own}
     return not weights and any(one.kind is Kind.DELETE and one.ino in inos for one in other.writes)
@@ -184,6 +190,13 @@ def _trials(files: list[Write]) -> set[str]:
 def _in_sweep(files: list[Write]) -> bool:
     """Returns True for 0/ and 1/, which may be ranks as well as runs."""
     return any(posixpath.basename(posixpath.dirname(one.key)).isdigit() for one in files)
+
+
+def _is_beside(save: Burst, files: list[Write]) -> bool:
+    """Returns True for vit.pt beside cnn.pt. The parts of one job have like names, or directories of their own."""
+    homes = {role_in_job(posixpath.dirname(one.key)) for one in save.large}
+    weights = (one for one in files if one.is_data and one.role not in save.kind)
+    return any(role_in_job(posixpath.dirname(one.key)) in homes for one in weights)
 
 
 def are_parts(files: list[Write]) -> bool:
@@ -224,17 +237,21 @@ def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
     if len(own) != 1 or child.parent is None or decision.is_loss:
         return decision
     (torn,), undone = own, {write.key for write in decision.writes}
-    siblings = (
+    siblings = [
         one
         for one in job.neighbours
         if one.parent == child.parent or 0 < one.ended_ns < child.born_ns
-    )
+    ]
     files = [file for one in siblings for file in state_of_child(one) if file.key not in undone]
     files = [file for file in files if _run_of(file) == _run_of(torn)]
     for file in files:
         is_new = file.ended_ns > (torn.began_ns + (torn.replaced_ns or 0)) // 2
         if is_new and _was_beside(torn, file, file.replaced_ns or 0):
-            return decision._replace(unproven=[*decision.unproven, (torn.ended_ns, [file])])
+            writing = (one for one in siblings if one.id == file.writer and not one.ended_ns)
+            job = job._replace(awaited=[*job.awaited, *writing])
+            return decision._replace(
+                job=job, unproven=[*decision.unproven, (torn.ended_ns, [file])]
+            )
     may_follow = any(_was_beside(torn, file, file.ended_ns) for file in files)
     if may_follow and now_ns < child.ended_ns + PARTNER_NS:
         # The script may go on to optim.pt.

@@ -30,6 +30,6 @@ def test_torn_shard_is_undone_after_an_early_pointer(between_saves_s):
         write(0, "run/latest", 12)
     writers = replay.end(NODE_LOST, 1)
     decision = decide(job_of(writers[0, 0], writers, recognise), Facts({}, set()))
-    assert harm_of(decision, recognise) == ""
+    assert harm_of(decision) == ""
     keys = {SHARD.format(3, 0), SHARD.format(3, 1), "run/zero_to_fp32.py", "run/latest"}
     assert sorted(change.key for change in decision.writes) == sorted(keys)
