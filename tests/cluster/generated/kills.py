@@ -69,8 +69,8 @@ class _TwoKinds:
 
 
 class KilledJob:
-    def __init__(self, kind, seed):
-        habits = {"samplers": 0, "waits_after": 0, "persist": "always"}
+    def __init__(self, kind, seed, **chosen):
+        habits = {"samplers": 0, "waits_after": 0, "persist": "always"} | chosen
         if kind == "sweep":
             habits["force"] = kind
         if kind == "two-kinds":

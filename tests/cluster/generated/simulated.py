@@ -243,7 +243,8 @@ class Play:
     async def end(self, loss, nodes, processes):
         self._cluster.trace("lost:", loss)
         self._is_slow = False
-        for node in {"all": nodes, "one": [processes[self._script.lost_rank].node]}.get(loss, ()):
+        lost = nodes if loss == "all" else []
+        for node in [processes[self._script.lost_rank].node] if loss == "one" else lost:
             node.power_off()
         await self._cluster.sleep(1 if loss == "one" else 0)
         for process in processes.values():

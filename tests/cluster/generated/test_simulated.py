@@ -4,6 +4,7 @@ import pytest
 
 from replicator.writeback.cutting.cuts import Cuts
 from tests.cluster.generated import claims
+from tests.cluster.generated.faults import NO_RESUME
 from tests.cluster.generated.habits import (
     ERROR,
     FORCES,
@@ -12,8 +13,10 @@ from tests.cluster.generated.habits import (
     large_names,
     special_habits,
 )
+from tests.cluster.generated.kills import KilledWorkload
 from tests.cluster.generated.script import JobScript
 from tests.cluster.generated.simulated import FAST_UPLOAD, HELD_BACK, LOSSES, simulate
+from tests.cluster.generated.workload_kinds import WORKLOADS
 from tests.support.tiers import mostly_long
 
 pytestmark = pytest.mark.slow
@@ -123,3 +126,16 @@ def test_a_declared_save_waits_only_for_its_upload(kind, seed):
 )
 def test_status_calls_nothing_safe_that_does_not_load(kind, seed):
     assert claims.claim(kind, seed) != claims.WRONGLY_SAFE
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    mostly_long(
+        [(kind, seed) for kind in WORKLOADS for seed in range(2, 6)],
+        ("final-model", 2),
+        ("trials", 2),
+    ),
+)
+def test_the_keeper_does_a_workload_no_harm(kind, seed):
+    job = KilledWorkload(kind, seed, has_keeper=True)
+    assert set(job.faults(job.moments()[0])) <= {NO_RESUME}
