@@ -1,6 +1,6 @@
 """Each rule of saves.recovery_rules.last_save from both sides, and the processes that are no part of a job."""
 
-from signal import SIGKILL, SIGSEGV, SIGTERM
+from signal import SIGKILL, SIGTERM
 
 import pytest
 
@@ -43,7 +43,7 @@ def played(*saves):
     return replay
 
 
-def decided(
+def judged(
     replay, status, after_s=1, *, verdicts=None, lost="", running=(), accepted_ns=0, **first
 ):
     """*first*: fields of the first process."""
@@ -58,7 +58,18 @@ def decided(
     known = {files[name]: verdict for name, verdict in (verdicts or {}).items()}
     decision = decide(job, Facts(known, set(map(files.get, lost.split())), accepted_ns=accepted_ns))
     assert decision.reason
+    return decision
+
+
+def decided(*arguments, **options):
+    """Returns the decision if it undoes something."""
+    decision = judged(*arguments, **options)
     return decision if decision.writes else None
+
+
+def is_doubted(decision):
+    assert not decision.writes
+    return decision.is_doubt
 
 
 def undone(decision):
@@ -71,31 +82,33 @@ def undone(decision):
         (PAIR, "model.pt optim.pt...", SIGKILL, 1, "certain"),
         (PAIR, "model.pt optim.pt...", SIGTERM, 600, "certain"),
         (PAIR, "export.pt...", SIGKILL, 1, None),
-        (PAIR, "model.pt", FAILURE, 4, "guessed"),
-        (PAIR, "model.pt", SIGKILL, 6, None),
+        (PAIR, "model.pt", FAILURE, 4, "doubt"),
+        (PAIR, "model.pt", SIGKILL, 6, "doubt"),
         (PAIR, "model.pt", 0, 1, None),
-        (PAIR, "model.pt final.pt", FAILURE, 1, None),
-        ("model.pt 9s optim.pt", "model.pt", SIGKILL, 20, "guessed"),
+        (PAIR, "model.pt final.pt", FAILURE, 1, "doubt"),
+        ("model.pt 9s optim.pt", "model.pt", SIGKILL, 20, "doubt"),
         (STEP, "step_#/state.pt", FAILURE, 1, None),
         ("last.pt best.pt", "last.pt", SIGKILL, 1, None),
-        ("best_lr/a.pt best_lr/b.pt", "best_lr/a.pt", SIGKILL, 1, "guessed"),
+        ("best_lr/a.pt best_lr/b.pt", "best_lr/a.pt", SIGKILL, 1, "doubt"),
         ("epoch_#.pt last.pt", "last.pt", FAILURE, 1, None),
-        ("epoch_#.pt last.pt", "epoch_#.pt", FAILURE, 1, "guessed"),
+        ("epoch_#.pt last.pt", "epoch_#.pt", FAILURE, 1, "doubt"),
         ("step_#.pt 9s preds_#.npz", "step_#.pt", FAILURE, 1, None),
         ("step_#.pt metrics_#.json", "step_#.pt", SIGKILL, 1, None),
         ("last.pt", "milestone.pt last.pt...", SIGKILL, 1, "certain"),
         (PAIR, "final.pt model.pt optim.pt...", SIGKILL, 1, "certain"),
-        ("last.pt step.json", "last.pt", SIGKILL, 1, "guessed"),
-        ("last.pt step.json", "last.pt", NODE_LOST, 1, "guessed"),
-        ("last.pt step.json", "last.pt", SIGTERM, 1, "guessed"),
-        ("last.pt step.json", "last.pt", 143 << 8, 1, None),
-        ("last.pt step.json", "last.pt", SIGKILL, 6, None),
+        ("last.pt step.json", "last.pt", SIGKILL, 1, "doubt"),
+        ("last.pt step.json", "last.pt", NODE_LOST, 1, "doubt"),
+        ("last.pt step.json", "last.pt", SIGTERM, 1, "doubt"),
+        ("last.pt step.json", "last.pt", 143 << 8, 1, "doubt"),
+        ("last.pt step.json", "last.pt", SIGKILL, 6, "doubt"),
         (f"{STEP} 4s step_#/metrics.json", STEP, SIGKILL, 2, None),
     ],
 )
 def test_each_rule_acts_only_on_its_proof(usual, last, status, after_s, rule):
-    decision = decided(played(usual, usual, usual, last), status, after_s)
-    assert (decision and decision.evidence) == rule
+    decision = judged(played(usual, usual, usual, last), status, after_s)
+    assert (
+        decision.evidence if decision.writes else "doubt" if decision.is_doubt else None
+    ) == rule
 
 
 def test_the_reason_names_process_end_and_file():
@@ -174,32 +187,26 @@ def test_the_result_of_a_sibling_is_no_precedent(read, is_undone):
     assert bool(decide(job_of(writers[0, 0], writers, recognise), Facts()).writes) == is_undone
 
 
-def test_a_handler_may_save_less_and_raise_its_signal_again():
-    replay = played(*["last.pt step.json"] * 2, "last.pt")
-    assert not decided(replay, SIGTERM, handled=1 << (SIGTERM - 1))
-    assert decided(replay, SIGSEGV, handled=1 << (SIGSEGV - 1))
-
-
 def test_a_file_that_the_job_has_left_out_before_is_optional():
     both = ["last.pt min_loss.pt"]
-    assert not decided(played(*both, "last.pt", *both * 3, "last.pt"), FAILURE)
-    assert decided(played("last.pt", *both * 3, "last.pt"), FAILURE)
+    assert not is_doubted(judged(played(*both, "last.pt", *both * 3, "last.pt"), FAILURE))
+    assert is_doubted(judged(played("last.pt", *both * 3, "last.pt"), FAILURE))
 
 
 @pytest.mark.parametrize(
-    ("wait_s", "status", "is_undone"),
-    [(2, SIGKILL, True), (5, SIGKILL, False), (2, FAILURE, False)],
+    ("wait_s", "status", "is_doubt"),
+    [(2, SIGKILL, True), (5, SIGKILL, False), (2, FAILURE, True)],
 )
-def test_a_wait_between_two_files_excuses_no_kill(wait_s, status, is_undone):
+def test_a_wait_between_two_files_excuses_no_kill(wait_s, status, is_doubt):
     replay = played(*["model.pt 4s optim.pt"] * 3, "model.pt")
     accepted_ns = replay.now_ns + wait_s * SECOND_NS
-    assert bool(decided(replay, status, 6, accepted_ns=accepted_ns)) == is_undone
+    assert is_doubted(judged(replay, status, 6, accepted_ns=accepted_ns)) == is_doubt
 
 
-@pytest.mark.parametrize(("read", "is_undone"), [("0/optim.pt", True), ("shard_0.bin", False)])
-def test_data_with_the_number_of_a_save_is_no_precedent(read, is_undone):
+@pytest.mark.parametrize(("read", "is_doubt"), [("0/optim.pt", True), ("shard_0.bin", False)])
+def test_data_with_the_number_of_a_save_is_no_precedent(read, is_doubt):
     loaded = "run/0/model.pt", f"run/{read}"
-    assert bool(decided(played("1/model.pt"), FAILURE, loaded=loaded)) == is_undone
+    assert is_doubted(judged(played("1/model.pt"), FAILURE, loaded=loaded)) == is_doubt
 
 
 @pytest.mark.parametrize(
@@ -216,7 +223,7 @@ def test_a_whole_save_stays_if_it_has_overtaken_another(handler, is_undone):
     [
         (55, "a.pt", None),
         (55, "a.pt 55s b.pt...", "b.pt"),
-        (30, "a.pt", "a.pt"),
+        (30, "a.pt", None),
         (30, "a.pt 30s b.pt...", "a.pt b.pt"),
     ],
 )
@@ -234,12 +241,12 @@ def test_lost_predictions_are_no_part_of_the_save(late, is_undone):
 
 
 def test_a_slow_rank_is_no_slot():
-    replay = played(*["rank_0.pt 55s 1:rank_1.pt"] * 3, "rank_0.pt")
-    assert undone(decided(replay, SIGKILL)) == "rank_0.pt"
+    replay = played(*["rank_0.pt 55s 1:rank_1.pt"] * 3, "rank_0.pt 55s 1:rank_1.pt...")
+    assert undone(decided(replay, SIGKILL)) == "rank_0.pt rank_1.pt"
 
 
-@pytest.mark.parametrize(("after_s", "is_undone"), [(-1, True), (1, False)])
-def test_a_parent_that_cleans_up_after_a_death_begins_no_save(after_s, is_undone):
+@pytest.mark.parametrize(("after_s", "is_doubt"), [(-1, True), (1, False)])
+def test_a_parent_that_cleans_up_after_a_death_begins_no_save(after_s, is_doubt):
     replay = played("last.pt")
     (child,) = replay.end(SIGKILL, 30).values()
     times_ns = child.writes[0].began_ns - 1, child.ended_ns + after_s * SECOND_NS
@@ -247,17 +254,17 @@ def test_a_parent_that_cleans_up_after_a_death_begins_no_save(after_s, is_undone
     parent = Writer((0, 9), 9, "python", 1, writes=removals)
     child = replace(child, parent=parent.id)
     job = job_of(child, {one.id: one for one in (child, parent)}, recognise)
-    assert bool(decide(job, Facts()).writes) == is_undone
+    assert is_doubted(decide(job, Facts())) == is_doubt
 
 
-@pytest.mark.parametrize(("status", "is_undone"), [(NODE_LOST, True), (0, False)])
-def test_a_finished_copy_is_no_precedent_for_its_shell(status, is_undone):
+@pytest.mark.parametrize(("status", "is_doubt"), [(NODE_LOST, True), (0, False)])
+def test_a_finished_copy_is_no_precedent_for_its_shell(status, is_doubt):
     (child,) = played("step_2/model.pt").end(status, 1).values()
     born_ns, loaded = child.writes[0].began_ns, ("run/step_1/model.pt", "run/step_1/optim.pt")
     child = replace(child, parent=(0, 9), born_ns=born_ns, loaded=loaded)
     shell = Writer((0, 9), 9, "bash", 1, ended_ns=child.ended_ns, status=NODE_LOST)
     job = job_of(shell, {one.id: one for one in (child, shell)}, recognise)
-    assert bool(decide(job, Facts()).writes) == is_undone
+    assert is_doubted(decide(job, Facts())) == is_doubt
 
 
 def test_the_workers_of_a_pool_are_no_helpers_of_their_parent():
@@ -303,10 +310,10 @@ def test_a_wait_confirms_a_save_without_its_marker(accepted_ns, is_undone):
     assert bool(decided(replay, NODE_LOST, 60, accepted_ns=accepted_ns)) == is_undone
 
 
-@pytest.mark.parametrize(("open_s", "is_undone"), [(0, True), (1, False)])
-def test_a_file_that_stays_open_across_weights_is_in_no_save(open_s, is_undone):
+@pytest.mark.parametrize(("open_s", "is_doubt"), [(0, True), (1, False)])
+def test_a_file_that_stays_open_across_weights_is_in_no_save(open_s, is_doubt):
     first = f"step.json... {open_s}s a.pt... b.pt... ...step.json ...a.pt ...b.pt"
-    assert bool(decided(played(first, "a.pt b.pt"), SIGKILL)) == is_undone
+    assert is_doubted(judged(played(first, "a.pt b.pt"), SIGKILL)) == is_doubt
 
 
 def test_predictions_that_are_lost_while_open_stay():
@@ -338,22 +345,14 @@ def test_a_restarted_job_is_no_partner_of_the_dead_one(name, is_partner):
     assert len(with_partners(decision, [other], recognise, replay.now_ns).writes) == 1 + is_partner
 
 
-@pytest.mark.parametrize(("pause_s", "is_undone"), [(60, True), (1, False)])
-def test_slow_writers_are_in_step_only_if_they_pause_together(pause_s, is_undone):
-    usual = (
-        f"m_0_{n}.pt... {2 * n}s 1:m_1_{n}.pt... 9s ...m_0_{n}.pt 1:...m_1_{n}.pt {pause_s}s"
-        for n in (1, 2, 3)
-    )
-    assert bool(decided(played(f"{' '.join(usual)} m_0_4.pt"), SIGKILL)) == is_undone
-
-
 def test_a_rank_is_no_evaluator_because_its_child_is_one():
     both = "model.pt 1:optim.pt"
     first, second, child = played(both, f"{both} 2:eval.json", "model.pt").end(SIGKILL, 1).values()
     born_ns, loaded = child.writes[0].began_ns, ("run/model.pt", "run/optim.pt")
     child = replace(child, parent=first.id, born_ns=born_ns, loaded=loaded)
     job = job_of(first, {one.id: one for one in (first, second, child)}, recognise)
-    assert undone(decide(job, Facts())) == "model.pt"
+    decision = decide(job, Facts())
+    assert is_doubted(decision) and decision.key == "run/optim.pt"
 
 
 def test_reason_names_the_marker_of_a_save_that_is_only_a_directory():

@@ -5,13 +5,14 @@ from replicator.saves.recovery_rules.undo import UndoRefusal
 from tests.fs.checkpoints.scripted import Script
 
 
-def plan(script, lost=(), *, is_interrupted=True):
+def plan(script, lost=(), *, is_interrupted=True, begun_ns=0):
     """Returns the versions that return by key, and the keys that move aside. *lost*: versions."""
     damage = Aftermath(
         lambda file: file.version in lost,
         lambda checkpoint: not any(file.version in lost for file in checkpoint.files),
         lambda checkpoint: tuple(map(int, checkpoint.label.split("_")[1:])),
         lambda save: is_interrupted,
+        begun_ns=begun_ns,
     )
     changes = plan_recovery(script.history, script.recorded, script.trackers, damage)
     if isinstance(changes, UndoRefusal):
@@ -46,11 +47,13 @@ def test_deleted_checkpoint_replaces_one_with_a_lost_file():
     assert plan(script, lost={4}) == ({"step_1/a.pt": 1, "step_1/b.pt": 2}, ["step_2/"])
 
 
-def test_unfinished_save_moves_only_if_its_job_was_hit():
+def test_unfinished_save_moves_only_if_it_went_on_and_was_hit():
     script = two_steps()
     script.write("step_3/a.pt")
-    assert plan(script) == ({}, ["step_3/"])
-    assert plan(script, is_interrupted=False) is None
+    begun_ns = script.listings["step_3"].files["step_3/a.pt"].mtime_ns
+    assert plan(script, begun_ns=begun_ns) == ({}, ["step_3/"])
+    assert plan(script, begun_ns=begun_ns, is_interrupted=False) is None
+    assert plan(script) is None
 
 
 def test_pointer_returns_with_its_checkpoint():

@@ -1,4 +1,6 @@
-"""Stops the recorded saves of real libraries at every call. The directory must then show one whole save."""
+"""Stops the recorded saves of real libraries at every call. The directory must then show one whole save,
+or a save that stays in doubt.
+"""
 
 import signal
 
@@ -45,10 +47,9 @@ def decision_after(replay, status, after_s=0.1, lost=None):
     verdicts = {
         one: FileVerdict("it is cut off", True) for one in writes if one.began_ns in torn_ns
     }
-    decision = decide(
+    return decide(
         job, Facts(verdicts, {one for one in writes if lost and one.began_ns == lost.began_ns})
     )
-    return decision if decision.writes else None
 
 
 def mistake(before, stopped, finished, status, lost=None):
@@ -57,25 +58,28 @@ def mistake(before, stopped, finished, status, lost=None):
     begun = {key: write for key, write in stopped.new_files().items() if key in wanted}
     lacking = {key for key in wanted if key not in begun or begun[key].is_open}
     removed = before.new_files().keys() - stopped.files.keys()
+    is_torn = any(write.is_open and write.size > SMALL_BYTES for write in begun.values())
     decision = decision_after(stopped, status, lost=lost)
-    if decision is None:
+    if not decision.writes:
+        if decision.is_doubt and lacking and not (lost or is_torn):
+            return ""
         if status == EXCEPTION:  # a job that ends in order may save less on purpose
             lacking = {key for key in lacking if wanted[key].size > SMALL_BYTES}
-        return (
-            f"stays without {sorted(lacking)}" if lost or (lacking and (begun or removed)) else ""
-        )
+        return f"stays without {sorted(lacking)}" if lost or (lacking and begun) else ""
     if not (lacking or lost):
         return f"undoes a whole save: {decision.reason}"
     if early := [one.key for one in decision.writes if one.began_ns < stopped.save_began_ns]:
         return f"undoes {early} of an earlier save"
     undone = {key for write in decision.writes for key in (write.key, write.source)}
     left = {*begun, *removed} - undone
+    if undone - {""} == {"run/last.ckpt"}:  # Lightning's epoch=N.ckpt is whole without its twin
+        left = {key for key in left if key in lacking or not key.startswith("run/epoch=")}
     return f"undoes half a save, without {sorted(left)}" if left else ""
 
 
 @pytest.mark.parametrize("number", [*(pytest.param(n, marks=pytest.mark.long) for n in (2, 3)), 4])
 @pytest.mark.parametrize("status", [signal.SIGKILL, EXCEPTION], ids=["kill", "exception"])
-def test_a_death_at_any_call_leaves_one_whole_save(name, status, number):
+def test_a_death_at_any_call_leaves_a_whole_save_or_a_doubt(name, status, number):
     mistakes = []
     for pace in PACES:
         *earlier, last = JOBS[name][:number]
@@ -106,7 +110,8 @@ def test_a_death_between_saves_changes_nothing(name):
         for number in (1, 2, 3, 4):
             replay = replayed(pace, JOBS[name][:number])
             for status in (signal.SIGKILL, signal.SIGTERM, EXCEPTION, NODE_LOST):
-                assert not decision_after(replay, status, 3), (pace, number, status)
+                decision = decision_after(replay, status, 3)
+                assert not (decision.writes or decision.is_doubt), (pace, number, status)
 
 
 def test_a_job_that_ends_well_keeps_a_smaller_save(name):
@@ -114,4 +119,4 @@ def test_a_job_that_ends_well_keeps_a_smaller_save(name):
     for count in range(len(last)):
         replay = replayed("quick", [*earlier, last[:count]])
         if not any(write.is_open for write in replay.writes):
-            assert not decision_after(replay, 0), last[count]
+            assert not decision_after(replay, 0).writes, last[count]

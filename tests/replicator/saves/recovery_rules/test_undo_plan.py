@@ -12,6 +12,7 @@ from replicator.saves.recovery_rules.undo import Kept, Scene, UndoRefusal, plan_
 from tests.replicator.saves.recovery_rules.test_last_save import PAIR, STEP, decided, played
 
 TORN, NO_COPY = PAIR + "...", "the earlier version of run/model.pt cannot return"
+DELETED = "run/last.pt was deleted before that save, and may be meant to stay away"
 
 
 def file_of(write, number):
@@ -51,24 +52,24 @@ def planned(decision, scene):
     [
         (PAIR, TORN, [3], {}, "model.pt@3 optim.pt@3"),
         (PAIR, TORN, [2, 3], {}, "model.pt@3 optim.pt@3"),
-        (PAIR, "model.pt", [3], {}, "model.pt@3"),
-        (PAIR, "model.pt", [2], {}, "model.pt@2 optim.pt@2"),
+        (PAIR, "model.pt...", [3], {}, "model.pt@3"),
+        (PAIR, "model.pt...", [2], {}, "model.pt@2 optim.pt@2"),
         (PAIR, TORN, [], {}, NO_COPY),
         (PAIR, PAIR, [3], {"lost": "optim.pt"}, "model.pt@3 optim.pt@3"),
         (PAIR, f"final.pt {TORN}", [3], {}, "model.pt@3 optim.pt@3"),
-        (PAIR, "model.pt", [3], {"edited": "optim.pt"}, "model.pt@3"),
-        ("last.pt", "1:-last.pt last.pt", [3], {"lost": "last.pt"}, "last.pt@3"),
+        (PAIR, "model.pt...", [3], {"edited": "optim.pt"}, "model.pt@3"),
+        ("last.pt", "1:-last.pt last.pt", [3], {"lost": "last.pt"}, DELETED),
         ("model.pt", "1:-model.pt model.pt...", [3], {}, NO_COPY),
         (PAIR, TORN, [3], {"edited": "model.pt"}, "another process has written run/model.pt since"),
         ("a.pt preds.npz", "a.pt preds.npz...", [2], {}, NO_COPY.replace("model.pt", "preds.npz")),
-        ("a.tmp>a.pt b.tmp>b.pt", "a.tmp>a.pt", [3], {}, "a.pt@3"),
+        ("a.tmp>a.pt b.tmp>b.pt", "a.tmp>a.pt b.tmp", [3], {}, "a.pt@3"),
         (STEP, STEP + "...", [], {}, "-step_4/model.pt -step_4/optim.pt"),
         (
             STEP,
-            "step_4/model.pt",
+            "step_4/model.pt...",
             [3],
             {"deleted": "step_4"},
-            "the directory shows the earlier save",
+            "run/step_4/model.pt has been removed since",
         ),
         ("step_#.pt", "step_4.pt...", [], {"deleted": "step_3"}, "-step_4.pt"),
         (

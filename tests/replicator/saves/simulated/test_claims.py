@@ -254,7 +254,11 @@ def test_a_wait_inside_a_save_accepts_nothing(name, goes_on, nodes):
         for node in job.nodes:
             node.cut(STORE)
         await job.play(saves(rest, [4], 1) if goes_on else "")
-        assert await tree_of(await new_mount(job)) == job.wanted
+        node = await new_mount(job)
+        # The wait has stored half of one series, and no mark says that the save has gone on.
+        stays = name in ("files of ranks", "numbered")
+        assert (await tree_of(node) != job.wanted) == stays
+        assert not (stays and await is_safe(node))
 
     play(story, nodes)
 

@@ -77,6 +77,7 @@ def test_a_job_dies_after_more_files_than_its_record_lists(monkeypatch):
         await cluster.add()
         job, before = await start(cluster, await cluster.add())
         await save(job, 3, FILES - 1)
+        await job.begin(f"run/step_3/rank_{FILES - 1}.pt", b"")
         await job.kill()
         await cluster.sleep(2)
         assert await tree_of(job.node) == before

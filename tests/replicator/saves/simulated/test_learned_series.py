@@ -46,6 +46,7 @@ def test_a_save_under_learned_names_is_undone(names):
         await save(cluster, job, names, 1, 2, 3)
         before = await tree_of(job.node)
         await job.write(names[0].format(4), contents(4))
+        await job.begin(names[1].format(4), contents(4))
         await job.kill()
         await cluster.sleep(1)
         assert await tree_of(cluster.nodes[0]) == before
@@ -78,6 +79,7 @@ def test_a_lesson_outlives_its_keeper():
         cluster.nodes[0].power_off()
         await cluster.sleep(4 * LEASE_S)
         await job.write(PAIR[0].format(4), contents(4))
+        await job.begin(PAIR[1].format(4), contents(4))
         await job.kill()
         await cluster.sleep(1)
         assert await tree_of(job.node) == before
@@ -93,6 +95,8 @@ def test_a_new_mount_undoes_half_a_save_of_learned_names():
         await save(cluster, job, PAIR, 1, 2, 3)
         before = await tree_of(job.node)
         await save(cluster, job, PAIR[:1], 4)
+        await job.begin(PAIR[1].format(4), contents(4))
+        await cluster.sleep(3)
         assert PAIR[0].format(4) in objects_of(cluster.store)
         job.node.power_off()
         await cluster.sleep(300)  # the store forgets its owner
@@ -152,6 +156,7 @@ def test_a_lesson_outlives_an_unmount():
         for name in PAIR:
             await job.read(name.format(3))
         await job.write(PAIR[0].format(4), contents(4))
+        await job.begin(PAIR[1].format(4), contents(4))
         await cluster.sleep(1)
         await job.kill()
         await cluster.sleep(5)

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.cluster.simulation.stories import Story, saves
+from tests.replicator.saves.recovery.simulated.test_evidence import PLACES, play_doubted
 from tests.replicator.saves.recovery.simulated.test_last_saves import ALONE
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
@@ -28,7 +29,6 @@ def torn(words, pause_s=10):
 
 STORIES = {
     "in turn, torn": f"{saves(IN_TURN, pause_s=60)} | {IN_TURN}... {KILL}",
-    "in turn, between two": f"{saves(IN_TURN, pause_s=60)} | rank_0.pt 4s 1:rank_1.pt 1s {KILL}",
     "in turn, whole": f"{saves(IN_TURN, pause_s=60)} {IN_TURN} | {KILL}",
     "in turn, other names": f"{saves(NAMED_IN_TURN, pause_s=60)} | {NAMED_IN_TURN}... {KILL}",
     "in turn, parts": torn("actor.pt 4s 1:critic.pt", 60) + " 1:!kill",
@@ -36,11 +36,10 @@ STORIES = {
     "two jobs in turn": f"{saves('cnn.pt 5s 1:vit.pt', pause_s=60)} cnn.pt 5s | 1:vit.pt... !kill 1:!kill",
     "a finished export": f"{saves(STEP)} hf/checkpoint-3/merged.pt | hf/checkpoint-3/int8.pt... !kill",
     "in turn, numbered": f"{saves(NUMBERED_IN_TURN, pause_s=60)} | {NUMBERED_IN_TURN.replace('#', '4')}... {KILL}",
-    "one more file first": f"{saves(STEP)} | step_4/ema.pt step_4/model.pt !kill",
+    "one more file first": f"{saves(STEP)} | step_4/ema.pt step_4/model.pt step_4/optim.pt... !kill",
     "one more file, torn": f"{saves(STEP)} | step_4/model.pt step_4/ema.pt... !kill",
     "one more file before": f"{saves(PAIR)} {PAIR} ema.pt 10s | model.pt optim.pt... !kill",
     "one more fixed name": f"{saves(PAIR)} | model.pt +ema.pt optim.pt... !kill",
-    "one more fixed name, torn": f"{saves(PAIR)} | model.pt ema.pt... !kill",
     "one more file, whole": f"{saves(STEP)} step_4/ema.pt step_4/model.pt step_4/optim.pt | !kill",
     "a second series": f"{saves(TWO_SERIES)} | model_step_4.pt ema/step_4.pt... !kill",
     "a rarer series": f"{saves(PAIR)} {saves(RARE, [1])} {saves(PAIR)} | {RARE.replace('#', '2')}... !kill",
@@ -82,6 +81,12 @@ STORIES = {
     "an unknown pointer": torn("NOW=v# v#/model.params v#/optim.params"),
     "a renamed pointer": torn("NOW.new=v# NOW.new>NOW v#/model.params v#/optim.params"),
 }
+# Only habits speak against what follows "|".
+DOUBTED = {
+    "in turn, between two": f"{saves(IN_TURN, pause_s=60)} | rank_0.pt 4s 1:rank_1.pt 1s {KILL}",
+    "one more file first": f"{saves(STEP)} | step_4/ema.pt step_4/model.pt !kill",
+    "one more fixed name, torn": f"{saves(PAIR)} | model.pt ema.pt... !kill",
+}
 # Nothing is undone in these, as without ckptfs.
 LIMITS = (
     "a step soon after an epoch",
@@ -90,6 +95,8 @@ LIMITS = (
     "in turn, other names",
     "two jobs in turn",
     "a first rename of the directory",
+    "one more fixed name",
+    "an export with a step file",
 )
 ONLY_STORED = "a best model inside a second save"  # the store has the whole best.pt
 FIRST_DELETION = "the newest of several is deleted first"
@@ -118,6 +125,12 @@ def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
         assert notes.refusals and not notes.recoveries
 
     run(story, **options)
+
+
+@PLACES
+@pytest.mark.parametrize("name", DOUBTED)
+def test_a_rollback_returns_to_the_cut_before_a_doubted_save(name, place):
+    play_doubted(DOUBTED[name], place)
 
 
 @pytest.mark.parametrize("options", [ALONE, pytest.param({}, marks=pytest.mark.long)])

@@ -1,5 +1,7 @@
 """Each kind of evidence from both sides, with a real keeper. On the virtual clock."""
 
+import re
+
 import pytest
 
 from mount.node.reports.status import checkpoints_status
@@ -51,7 +53,6 @@ STORIES = {
     "actor and critic": f"{saves('actor.pt 1:critic.pt')} | actor.pt 1:critic.pt... 1:!kill 1s !0",
     "numbered parts": f"{saves('0/a.pt 1:1/a.pt')} | 0/a.pt 1:1/a.pt... 1:!kill 2s !0",
     "a directory for each rank": f"{saves(DIRECTORIES)} | {DIRECTORIES}... 9s 1:!kill !kill",
-    "a directory without its rank": f"{saves(DIRECTORIES)} | rank0/a.pt 1s 1:!kill 90s !kill",
     "a part whose writer hangs": f"{saves(PARTS)} | {PARTS}... 1:!kill 60s !1",
     "the step file of another process": f"{saves('s.json 1:a.pt')} | s.json 1:a.pt... !kill 1:!kill",
     "the step file of another job": f"{saves('v.pt s.json 0.8s 1:c.pt')} v.pt s.json 0.8s | 1:c.pt... 1:!kill",
@@ -59,9 +60,7 @@ STORIES = {
     "resumed ranks": f"{resumed(2, 'model_@.pt')} | {RANKS}... 1s 1:!kill !0",
     "a late optimizer": f"{saves('a.pt 2s 1:optim.pt')} | a.pt 2s 1:optim.pt... 1:!kill 1s !kill",
     "an early step file": f"{saves('s.json 3s a.pt', pause_s=30)} | s.json 3s a.pt... !kill",
-    "a moved run": f"{saves('a/x.pt a/y.pt')} !0 1:a>b 1:!0 9s <b/x.pt <b/y.pt 9s | b/x.pt !kill",
     "two seeds": f"{saves('seed_0.pt 1:seed_1.pt')} | +seed_0.pt !0 1:seed_1.pt... 1:!kill",
-    "a sweep": f"{saves('0/a.pt 1:1/a.pt')} | +0/a.pt 1:1/a.pt... 1:!kill 15s",
     "another job": f"{saves('vit.pt 3s 1:cnn.pt')} | +vit.pt 3s 1:cnn.pt... 1:!kill !0",
     # finished work
     "fewer states": shrunk("step_#/rng_@.pt", STEP, after_s=1),
@@ -69,31 +68,24 @@ STORIES = {
     "fewer replicas": shrunk("step_#/rank_@.pt"),
     "fewer with a tracker": shrunk("step_#/rank_@.pt", last="latest=step_#", after_s=1),
     "fewer with a last file": shrunk("step_#/rank_@.pt", last="step_#/info.json", after_s=1),
-    "a rank without a file": f"{resumed(4, 'step_#/rank_@.pt')} | {ranks(3, 'step_4/rank_@.pt')} "
-    f"1s 3:!kill 20s {ranks(3, '!kill')}",
     "ranks that go on alone": f"{saves(ranks(3, SHARD))} 2:!kill 20s {saves(ranks(2, SHARD), [4])} !kill 1:!kill",
-    "one of them is missing": f"{saves(ranks(3, SHARD))} 2:!kill 20s | step_4/rank_0.pt 1:!kill 20s !kill",
     "fewer ranks, then torn": f"{resumed(2, 'model_@.pt')} {RANKS} 30s | model_0.pt 2s 1:model_1.pt... !kill 1:!kill",
     "more ranks": f"{GROWN} {saves(ranks(4, SHARD), [4], 1)} {ranks(4, '!kill')}",
-    "more ranks, one missing": f"{GROWN} | {saves(ranks(3, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
     "more ranks, one torn": f"{saves(RANKS)} !0 1:!0 5s {ranks(3, '<model_0.pt')} 9s | {RANKS} 2s "
     f"2:model_2.pt... {ranks(3, '!kill')}",
     "readers without files": f"{GROWN} {saves(ranks(2, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
     "the final weights of the job before": f"{saves(PAIR)} model.pt !0 9s <model.pt <optim.pt 9s | {PAIR}... !kill",
-    "a first average": f"{saves(PAIR)} | +ema.pt model.pt !kill",
     "workers with a counter": "m_0.pkl 1:m_1.pkl 9s m_2.pkl 1:m_3.pkl 9s m_4.pkl 1:m_5.pkl 9s m_6.pkl !kill 1:!kill",
     "the index of a quick shard": "t_1.bin t_1.idx t_2.bin 0.3s t_2.idx | t_3.bin... !kill",
     "the index of a shard": "t_1.bin t_1.idx 2s t_2.bin 0.1s t_2.idx | t_3.bin... !kill",
     "workers that drift": "m_0_1.pkl 2s 1:m_1_1.pkl 9s m_0_2.pkl 4s 1:m_1_2.pkl 7s m_0_3.pkl 1s !kill 1:!kill",
     "a validation": f"{saves(STEP + ' 12s step_#/fid.pkl')} {saves(STEP, [4], 2)} !kill",
     "a validation of a long job": f"{saves(STEP + ' 6s step_#/fid.pkl', range(20), 8)} {saves(STEP, [20], 2)} !kill",
-    "a slow optimizer": f"{saves('step_#/model.pt 12s step_#/optim.pt')} | step_4/model.pt 8s !kill",
     # certain
     "named like data": f"{saves('dense.pt 3s embeddings.pt')} | dense.pt 3s embeddings.pt... !kill",
     "only data names": f"{saves('emb_0.pt emb_1.pt')} | emb_0.pt emb_1.pt... !kill",
     "beside a new name": f"{saves(PAIR)} | +final.pt {PAIR}... !kill",
     "a new name inside": f"{saves(STEP)} | step_4/ema.pt step_4/model.pt... !kill",
-    "before an export": f"{saves(PAIR)} | {PAIR}~ 15s +out/final.pt +out/config.json 9s !kill",
     "long before the end": f"{saves('last.pt')} | last.pt~ 700s !kill",
     "without a load": f"{saves(PAIR)} !0 5s | {PAIR}... !kill",
     "a step without a load": f"{saves(STEP)} !0 9s | step_4/model.pt step_4/optim.pt... !kill",
@@ -119,6 +111,17 @@ STORIES = {
     "a tracker": f"{saves(STEP + ' latest=step_#')} step_4/model.pt latest=step_4 !kill",
     "the tracker of another process": f"{saves(STEP + ' latest=step_#')} {saves(STEP + ' 1:latest=step_#', [4])} !kill",
 }
+# Only habits speak against what follows "|".
+DOUBTED = {
+    "a directory without its rank": f"{saves(DIRECTORIES)} | rank0/a.pt 1s 1:!kill 90s !kill",
+    "a moved run": f"{saves('a/x.pt a/y.pt')} !0 1:a>b 1:!0 9s <b/x.pt <b/y.pt 9s | b/x.pt !kill",
+    "a rank without a file": f"{resumed(4, 'step_#/rank_@.pt')} | {ranks(3, 'step_4/rank_@.pt')} "
+    f"1s 3:!kill 20s {ranks(3, '!kill')}",
+    "one of them is missing": f"{saves(ranks(3, SHARD))} 2:!kill 20s | step_4/rank_0.pt 1:!kill 20s !kill",
+    "more ranks, one missing": f"{GROWN} | {saves(ranks(3, SHARD), [4], 1)} 3:!kill {ranks(3, '!kill')}",
+    "a first average": f"{saves(PAIR)} | +ema.pt model.pt !kill",
+    "a slow optimizer": f"{saves('step_#/model.pt 12s step_#/optim.pt')} | step_4/model.pt 8s !kill",
+}
 META = f"{PAIR} meta.json"
 WITH_COMMIT = {
     "a smaller save": f"{saves(META)} model.pt meta.json !1",
@@ -130,7 +133,6 @@ WITH_COMMIT = {
     "the second save": "model.pt 9s optim.pt meta.json 9s | model.pt 20s !1",
     "a late commit": f"{saves(PAIR + ' 8s meta.json')} | {PAIR} 7s !kill",
     "an export": f"{saves(META)} final.pt 9s !kill",
-    "an export inside": f"{saves(META)} | model.pt +final.pt 9s !kill",
     "a copy by hand": f"{saves(META)} 1:model.pt 1:!1",
     "files after the commit": f"{saves(META + ' ema.pt 3s loss.json')} !kill",
     "a resumed job": f"{saves(META)} !0 <model.pt <optim.pt 9s | model.pt 70s !1",
@@ -163,6 +165,68 @@ def play(text, place, **settings):
         await Story(cluster, node).check(text)
 
     run(story, **(ALONE if place == "alone" else {}), **settings)
+
+
+def play_doubted(text, place):
+    """Nothing moves, and the rollback of the warning brings back the files before "|"."""
+
+    async def story(cluster):
+        job = Story(cluster, await (cluster.add() if place == "alone" else second_node(cluster)))
+        await job.play(f"{text} 20s")
+        node = cluster.nodes[0]
+        assert not node.parts.keeping.notes.reports
+        assert await tree_of(node) != job.wanted
+        assert (await status_of(node, "run")).problems
+        warnings = str(keeper_warnings(node.parts, "run"))
+        offer = re.search(r"the save lacks .*? run `ckptfs rollback (\S+)`", warnings)
+        assert offer, warnings
+        if "step_" in offer[1]:
+            # The command moves later steps by itself, without the keeper.
+            assert max(job.wanted).startswith(offer[1])
+            return
+        await node.ask("bring_back", offer[1])
+        await cluster.sleep(5)
+        assert job.wanted.items() <= (await tree_of(node)).items()
+
+    run(story, **(ALONE if place == "alone" else {}))
+
+
+@PLACES
+@pytest.mark.parametrize("name", mostly_long(list(DOUBTED), *list(DOUBTED)[::2]))
+def test_a_habit_moves_nothing_and_offers_a_rollback(name, place):
+    play_doubted(DOUBTED[name], place)
+
+
+@PLACES
+@pytest.mark.parametrize(
+    ("text", "rules"),
+    [
+        (f"{saves(PAIR)} {PAIR}~ 15s out/final.pt out/config.json 9s | !kill", []),
+        (f"{saves(META)} model.pt final.pt 9s | !kill", COMMIT),
+    ],
+    ids=["torn", "no commit"],
+)
+def test_a_broken_save_stays_if_an_export_has_followed_it(text, rules, place):
+    async def story(cluster):
+        job = Story(cluster, await (cluster.add() if place == "alone" else second_node(cluster)))
+        await job.check(text)
+        warnings = keeper_warnings(cluster.nodes[0].parts, "run")
+        assert re.search(r"has finished \S*final.pt since", str(warnings))
+        assert (await status_of(cluster.nodes[0], "run")).problems
+
+    run(story, **(ALONE if place == "alone" else {}), rules=rules)
+
+
+@PLACES
+def test_a_trial_of_a_sweep_goes_back_when_it_starts_again(place):
+    async def story(cluster):
+        job = Story(cluster, await (cluster.add() if place == "alone" else second_node(cluster)))
+        await job.play(f"{saves('0/a.pt 1:1/a.pt')} | +0/a.pt 1:1/a.pt... 1:!kill 15s")
+        assert await tree_of(node := job.nodes[0]) != job.wanted
+        await look(cluster, node, "run/1/")
+        assert await tree_of(node) == job.wanted
+
+    run(story, **(ALONE if place == "alone" else {}))
 
 
 @PLACES
@@ -253,8 +317,11 @@ def test_a_busy_keeper_takes_no_mixture_for_a_save(rules):
     run(story, **ALONE, rules=rules)
 
 
-@pytest.mark.parametrize("rules", [[], COMMIT], ids=["guessed", "declared"])
-@pytest.mark.parametrize("last", ["", "model.pt"])
+@pytest.mark.parametrize(
+    ("last", "rules"),
+    [("", []), (f"{PAIR}...", []), ("", COMMIT), ("model.pt", COMMIT)],
+    ids=["whole", "torn", "committed", "no commit"],
+)
 @pytest.mark.usefixtures("_forced_cuts")
 def test_a_new_mount_takes_no_mixture_for_a_save(monkeypatch, rules, last):
     async def never(*arguments):
@@ -307,7 +374,9 @@ def test_an_early_rank_is_not_safe_and_a_look_waits_for_its_recovery():
         job = Story(cluster, node, other)
         await job.play(f"{saves(DIRECTORIES)} | rank0/a.pt 3s")
         assert "not complete" in (await status_of(other, "run")).problems[0]
+        await job.play("1:rank1/a.pt... 1s")
         node.kill()
+        await job.play("1:!kill")
         await look(cluster, other, "run/rank0/")
         assert await tree_of(other) == job.wanted
 
@@ -412,7 +481,11 @@ def test_the_reason_for_no_reaches_log_and_status(caplog, last, reason, is_warni
 
 
 @pytest.mark.parametrize("end", ["!kill", "!lost"])
-@pytest.mark.parametrize("last", ["step_4/model.pt", "step_4/model.pt step_4/optim.pt"])
+@pytest.mark.parametrize(
+    "last",
+    ["step_4/model.pt", *(saves(STEP + end, [4], 0) for end in ("", "..."))],
+    ids=["half", "whole", "torn"],
+)
 def test_whatif_foretells_the_recovery(last, end):
     async def story(cluster):
         other = await second_node(cluster)
@@ -428,7 +501,7 @@ def test_whatif_foretells_the_recovery(last, end):
         outcome = preview.outcomes[end == "!lost"]
         await job.play(f"{end} 60s")
         reports = other.parts.keeping.notes.reports
-        assert outcome.is_undone == bool(reports) == (end == "!lost" or "optim" not in last)
+        assert outcome.is_undone == bool(reports) == (end == "!lost" or "..." in last)
         for report in reports:
             assert (report.path, list(report.paths)) == (outcome.path, outcome.paths)
             assert outcome.reason in report.cause

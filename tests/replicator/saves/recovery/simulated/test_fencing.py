@@ -11,6 +11,7 @@ from tests.cluster.simulation.ledger import tree_of
 from tests.replicator.cluster.simulated.test_lost_locks import fenced, outcome
 from tests.replicator.saves.recovery.simulated.test_job_deaths import (
     BOTH,
+    DECLARED,
     FIXED,
     NUMBERED,
     contents,
@@ -74,7 +75,7 @@ def test_a_save_that_has_waited_in_a_partition_stays(names):
         assert not (await job.node.ask("wait", timeout_s=100.0)).timed_out
         assert objects_in(cluster.store).items() >= saves(names, 4).items()
 
-    run(story, has_store=True)
+    run(story, has_store=True, rules=DECLARED)
 
 
 @BOTH
@@ -90,7 +91,7 @@ def test_a_frozen_job_finishes_its_save(names):
         await cluster.sleep(5)  # the keeper's next review reaches this node
         assert not keeper_warnings(job.node.parts, "")
 
-    run(story)
+    run(story, rules=DECLARED)
 
 
 @BOTH
@@ -108,7 +109,7 @@ def test_a_recovery_stays_if_the_job_has_died_in_its_save(names, end):
         assert await heal(cluster, job.node) == before
         assert not any("are back in their run" in line for line in cluster.log)
 
-    run(story)
+    run(story, rules=DECLARED)
 
 
 @BOTH
@@ -137,7 +138,7 @@ def test_the_saves_of_a_restarted_job_stay_when_the_old_one_returns(names, fault
         await save(cluster, Process(old.node), names, 7)
         assert await tree_of(cluster.nodes[0]) == wanted | saves(names, 7)
 
-    run(story)
+    run(story, rules=DECLARED)
 
 
 @BOTH
@@ -199,7 +200,7 @@ def test_only_the_replaced_job_is_fenced_on_its_node():
         wanted |= saves(beside, 3) | saves(NUMBERED, 6) | {"run/step_5/scores.json": b"{}"}
         assert await tree_of(cluster.nodes[0]) == wanted
 
-    run(story)
+    run(story, rules=DECLARED)
 
 
 def test_the_ranks_of_one_job_on_both_sides_of_a_partition_all_keep_their_files():
@@ -261,7 +262,7 @@ def test_no_save_returns_into_a_run_that_a_user_has_changed(change):
         wanted = await tree_of(other)
         assert await heal(cluster, job.node) == wanted
 
-    run(story)
+    run(story, rules=DECLARED)
 
 
 @BOTH
@@ -294,7 +295,7 @@ def test_a_user_undoes_a_recovery_until_the_job_saves_again(names, settings):
             assert await tree_of(node) == broken
             assert (await node.ask("undo", "run")).report is None
 
-    run(story, **settings)
+    run(story, **settings, rules=DECLARED)
 
 
 def test_what_is_aside_stays_until_the_job_has_saved_again(monkeypatch):
@@ -312,7 +313,7 @@ def test_what_is_aside_stays_until_the_job_has_saved_again(monkeypatch):
         await cluster.sleep(10)
         assert await node.listdir(".ckptfs-aside") == []
 
-    run(story, cluster="", has_store=True)
+    run(story, cluster="", has_store=True, rules=DECLARED)
 
 
 def test_a_record_that_an_old_publisher_could_not_write_does_not_block_its_next_term():

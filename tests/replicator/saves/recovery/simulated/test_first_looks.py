@@ -5,6 +5,7 @@ import trio
 
 from tests.cluster.simulation.ledger import tree_of
 from tests.replicator.saves.recovery.simulated.test_job_deaths import (
+    DECLARED,
     FIXED,
     NUMBERED,
     contents,
@@ -63,7 +64,7 @@ def test_a_job_that_restarts_at_once_finds_a_whole_save(is_elected, fault, names
         assert await look(cluster, other) < limit_s
         assert await tree_of(other) == before
 
-    run(story, lease_s=lease_s, has_store=True)
+    run(story, lease_s=lease_s, has_store=True, rules=DECLARED)
 
 
 @pytest.mark.parametrize("is_elected", [False, True], ids=["writer", "elected"])
@@ -82,7 +83,7 @@ def test_packet_loss_and_a_look_leave_a_save_alone(is_elected, blip_s, lease_s):
         assert not any("left the cluster" in line for line in cluster.log)
         assert await tree_of(other) == wanted
 
-    run(story, lease_s=lease_s)
+    run(story, lease_s=lease_s, rules=DECLARED)
 
 
 @pytest.mark.parametrize("is_elected", [False, True], ids=["writer", "elected"])
@@ -139,7 +140,7 @@ def test_a_look_waits_for_the_last_rank_of_a_dead_job(last_rank_s):
         await look(cluster, other)
         assert await tree_of(other) == before
 
-    run(story, lease_s=LEASE_S)
+    run(story, lease_s=LEASE_S, rules=DECLARED)
 
 
 def test_a_look_waits_for_the_news_of_a_death_that_has_emptied_a_pointer():
@@ -168,7 +169,7 @@ def test_a_rank_that_hangs_does_not_delay_every_look_for_ever():
         await cluster.sleep(70)
         assert await look(cluster, other) < 1
 
-    run(story, lease_s=LEASE_S)
+    run(story, lease_s=LEASE_S, rules=DECLARED)
 
 
 def test_a_new_publisher_changes_no_object_while_the_old_one_may():
@@ -197,7 +198,7 @@ def test_a_look_ends_no_lease_without_evidence(state):
         assert not leases_ended(cluster)
         assert await tree_of(other) == wanted
 
-    run(story, lease_s=LEASE_S)
+    run(story, lease_s=LEASE_S, rules=DECLARED)
 
 
 def test_a_refused_connection_is_no_evidence_if_the_mount_can_outlive_its_port():
@@ -224,7 +225,7 @@ def test_a_node_behind_a_firewall_loses_one_lease_and_no_save():
         job.node.heal()
         assert NUMBERED[0].format(4) in await tree_of(other)
 
-    run(story, lease_s=LEASE_S)
+    run(story, lease_s=LEASE_S, rules=DECLARED)
 
 
 @pytest.mark.parametrize("asks", ["elected", "other"])
@@ -247,7 +248,7 @@ def test_a_look_outlasts_the_election_if_the_lost_node_led_etcd(asks, after_s):
         await look(cluster, node)
         assert {name: await node.read(name) for name in FIXED} == dict.fromkeys(FIXED, contents(3))
 
-    run(story)
+    run(story, rules=DECLARED)
 
 
 def test_a_look_waits_for_the_news_of_a_death_under_unknown_names():
@@ -262,4 +263,4 @@ def test_a_look_waits_for_the_news_of_a_death_under_unknown_names():
         await look(cluster, other)
         assert await tree_of(other) == before
 
-    run(story)
+    run(story, rules=DECLARED)

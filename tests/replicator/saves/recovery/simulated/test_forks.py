@@ -7,7 +7,13 @@ import pytest
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
 from tests.cluster.simulation.stories import Story, saves
-from tests.replicator.saves.recovery.simulated.test_evidence import ALONE, COMMIT, PLACES, play
+from tests.replicator.saves.recovery.simulated.test_evidence import (
+    ALONE,
+    COMMIT,
+    PLACES,
+    play,
+    play_doubted,
+)
 from tests.replicator.saves.recovery.simulated.test_first_looks import look
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
@@ -34,15 +40,14 @@ BOTH = f"{MODEL} {child('optim.pt')}"
 RESUME = "!0 9s <model.pt <optim.pt 9s"
 TRAINS_ON = "10s +last.pt 10s +last.pt 5s !0"
 PROBED = "step_#/model.pt 1:<step_#/model.pt 1:step_#/probe.pt"
+READER = "actor.pt 1:critic.pt 2s <critic.pt"
 STORIES = {
     "the trainer ends well": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 30s !0",
     "a fork for each file": f"{saves(BOTH)} | {MODEL} {killed_in('optim.pt')} 5s !1",
-    "a rank reads a later file": f"{saves('actor.pt 1:critic.pt 2s <critic.pt')} | actor.pt 1s !kill 1:!kill",
+    "a rank reads a later file": f"{saves(READER)} | actor.pt 1:critic.pt... 1s !kill 1:!kill",
     "the trainer fails later": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 30s !1",
     "the fork comes first": f"{saves(FORKED_FIRST)} | {killed_in('optim.pt')} 0.3s model.pt 5s !0",
     "the next save is cut off too": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 10s model.pt 2s !kill",
-    "a fork dies between its files": f"{saves('model.pt ' + child('optim.pt', 'ema.pt'))} "
-    f"| model.pt {child('optim.pt', end='!kill')} 5s !0",
     "a reading rank is torn": f"{saves('actor.pt 1:critic.pt 1:<actor.pt')} | actor.pt 1:critic.pt... 1:!kill !0",
     "a resumed trainer": f"{saves(FORKED)} {RESUME} | model.pt {killed_in('optim.pt')} 5s !0",
     "the retry is torn too": f"{saves(FORKED)} | model.pt {killed_in('optim.pt')} 1s optim.pt... !kill",
@@ -74,6 +79,19 @@ STORIES = {
 @pytest.mark.parametrize("name", mostly_long(list(STORIES), *list(STORIES)[:3]))
 def test_the_files_of_a_save_go_back_together(name, place):
     play(STORIES[name], place)
+
+
+DOUBTED = {
+    "a rank reads a later file": f"{saves(READER)} | actor.pt 1s !kill 1:!kill",
+    "a fork dies between its files": f"{saves('model.pt ' + child('optim.pt', 'ema.pt'))} "
+    f"| model.pt {child('optim.pt', end='!kill')} 5s !0",
+}
+
+
+@PLACES
+@pytest.mark.parametrize("name", DOUBTED)
+def test_a_death_between_two_files_leaves_a_doubt(name, place):
+    play_doubted(DOUBTED[name], place)
 
 
 def test_nothing_moves_while_the_parent_of_a_dead_fork_runs():

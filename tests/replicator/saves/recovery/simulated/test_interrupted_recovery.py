@@ -10,6 +10,7 @@ from replicator.writeback.manifests.store_side import SafeStore
 from replicator.writeback.transfer.object_writer import ObjectWriter
 from tests.cluster.simulation.ledger import tree_of
 from tests.replicator.saves.recovery.simulated.test_job_deaths import (
+    DECLARED,
     FIXED,
     NUMBERED,
     contents,
@@ -114,4 +115,4 @@ def test_a_file_that_is_set_aside_before_the_store_has_confirmed_its_object_is_u
         (key,) = (key for key in stored if stored[key] == contents(4))
         assert key.startswith(".ckptfs-aside/")
 
-    run(story, has_store=True)
+    run(story, has_store=True, rules=DECLARED)

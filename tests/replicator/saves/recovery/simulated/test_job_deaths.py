@@ -12,6 +12,7 @@ from tests.support.virtual.writer import Process
 pytestmark = pytest.mark.slow
 
 NUMBERED, FIXED = ("run/step_{}/a.pt", "run/step_{}/b.pt"), ("run/a.pt", "run/b.pt")
+DECLARED = [{"path": "run", "commit": "b.*"}]  # a save without its second file is then broken
 BOTH = pytest.mark.parametrize("names", [NUMBERED, FIXED], ids=["numbered", "fixed"])
 
 
@@ -40,20 +41,24 @@ async def tree_soon(cluster):
     return await tree_of(cluster.nodes[0])
 
 
+def warnings_of(cluster):
+    return str(keeper_warnings(cluster.nodes[0].parts, "run"))
+
+
 @BOTH
-@pytest.mark.parametrize("is_open", [False, True], ids=["between files", "in a file"])
-def test_a_save_is_undone_when_its_job_is_killed(names, is_open):
+@pytest.mark.parametrize("has_store", [False, True])
+def test_a_save_is_undone_when_its_job_is_killed(names, has_store):
     async def story(cluster):
         job, before = await start(cluster, names)
         await job.write(names[0].format(4), contents(4))
-        if is_open:  # as large as the whole file: only the open descriptor tells
-            await job.begin(names[1].format(4), contents(4))
+        # as large as the whole file: only the open descriptor tells
+        await job.begin(names[1].format(4), contents(4))
         await job.kill()
         assert await tree_soon(cluster) == before
         (folder,) = await job.node.listdir(".ckptfs-aside")
         assert await job.node.read(f".ckptfs-aside/{folder}{names[0].format(4)}") == contents(4)
 
-    run(story, has_store=is_open)
+    run(story, has_store=has_store)
 
 
 @BOTH
@@ -63,6 +68,7 @@ def test_a_single_mount_undoes_the_save_of_a_killed_job(names):
         await save(cluster, job, names, 1, 2, 3)
         before = await tree_of(job.node)
         await job.write(names[0].format(4), contents(4))
+        await job.begin(names[1].format(4), contents(4))
         await job.kill()
         assert await tree_soon(cluster) == before
 
@@ -111,10 +117,10 @@ def test_a_save_needs_all_ranks_of_its_predecessor_also_if_earlier_ones_had_fewe
     async def story(cluster):
         job, _ = await start(cluster, names[:1])
         await save(cluster, job, names, 4)
-        before = await tree_of(job.node)
         await job.write(names[0].format(5), contents(5))
         await job.kill()
-        assert await tree_soon(cluster) == before
+        assert names[0].format(5) in await tree_soon(cluster)
+        assert f"the save lacks {names[1].format(5)}" in warnings_of(cluster)
 
     run(story)
 
@@ -148,7 +154,9 @@ def test_a_removed_run_does_not_return_into_the_first_save_of_a_new_one(names):
     run(story)
 
 
-@pytest.mark.parametrize("end", ["status 0", "a late death", "umount", "another process", "rule"])
+@pytest.mark.parametrize(
+    "end", ["status 0", "a kill", "a late death", "umount", "another process", "rule"]
+)
 def test_a_part_of_a_save_stays_without_proof(end):
     async def story(cluster):
         job, _ = await start(cluster, FIXED)
@@ -167,12 +175,12 @@ def test_a_part_of_a_save_stays_without_proof(end):
         await cluster.sleep(3 * LEASE_S)
         assert await tree_soon(cluster) == wanted
 
-    run(story, rules=[{"path": "run", "on_loss": "fail"}] if end == "rule" else [])
+    run(story, rules=[DECLARED[0] | {"on_loss": "fail"}] if end == "rule" else [])
 
 
-@pytest.mark.parametrize("begun", ["a directory", "a small file"])
-@pytest.mark.parametrize("end", ["loss", "late loss", "umount"])
-def test_the_first_save_after_a_restart_is_undone_before_it_has_weights(begun, end):
+@pytest.mark.parametrize("begun", ["a directory", "a small file", "weights"])
+@pytest.mark.parametrize("end", ["loss", "late loss"])
+def test_the_first_save_after_a_restart_is_undone_only_on_proof(begun, end):
     async def story(cluster):
         job, _ = await start(cluster, NUMBERED)
         await job.exit()
@@ -181,23 +189,23 @@ def test_the_first_save_after_a_restart_is_undone_before_it_has_weights(begun, e
         await job.makedirs("run/step_4")
         if begun == "a small file":
             await job.write("run/step_4/config.json", b"{}")
+        elif begun == "weights":
+            await job.begin(NUMBERED[0].format(4), contents(4))
         await cluster.sleep(70 if end == "late loss" else 1)
-        await job.node.umount() if end == "umount" else job.node.power_off()
+        job.node.power_off()
         await cluster.sleep(3 * LEASE_S)
-        assert ("step_4/" in await cluster.nodes[0].listdir("run")) == (end != "loss")
+        assert ("step_4/" in await cluster.nodes[0].listdir("run")) == (begun != "weights")
 
     run(story)
 
 
-@pytest.mark.parametrize("is_open", [False, True], ids=["between files", "in a file"])
-def test_an_export_beside_fixed_names_is_no_part_of_a_save(is_open):
+def test_an_export_beside_fixed_names_is_no_part_of_a_save():
     async def story(cluster):
         job, before = await start(cluster, FIXED)
         user, export = Process(job.node), {"run/export.pt": contents(9)}
         await job.write(FIXED[0], contents(4))
         await user.write(*export, contents(9))
-        if is_open:
-            await job.begin(FIXED[1], contents(4))
+        await job.begin(FIXED[1], contents(4))
         await job.kill()
         assert await tree_soon(cluster) == before | export
 
@@ -275,6 +283,7 @@ def test_a_recovery_waits_for_the_last_rank():
             for number, rank in enumerate(ranks[: 2 if step == 3 else 3]):
                 await rank.write(f"run/step_{step}/rank_{number}.pt", contents(step))
             await cluster.sleep(5)
+        await ranks[2].begin("run/step_3/rank_2.pt", contents(3))
         await ranks[2].kill()
         await ranks[0].kill()
         await cluster.sleep(200)
@@ -286,8 +295,8 @@ def test_a_recovery_waits_for_the_last_rank():
     run(story)
 
 
-@pytest.mark.parametrize("is_habit", [True, False])
-def test_a_deleted_checkpoint_returns_if_the_job_always_deletes_first(is_habit):
+@pytest.mark.parametrize(("is_habit", "has_begun"), [(True, True), (True, False), (False, False)])
+def test_a_deleted_checkpoint_returns_only_for_its_successor(is_habit, has_begun):
     async def story(cluster):
         job, _ = await start(cluster, NUMBERED)
         for step in (1, 2):
@@ -299,8 +308,10 @@ def test_a_deleted_checkpoint_returns_if_the_job_always_deletes_first(is_habit):
             await job.remove(f"run/step_{step - 1}")
         before = await tree_of(job.node)
         await job.remove("run/step_5")
+        if has_begun:
+            await job.begin(NUMBERED[0].format(6), contents(6))
         await job.kill()
-        assert await tree_soon(cluster) == (before if is_habit else {})
+        assert await tree_soon(cluster) == (before if has_begun else {})
 
     run(story)
 
@@ -340,6 +351,7 @@ def test_the_step_file_returns_with_the_weights_and_the_code_stays():
         await cluster.sleep(5)
         before = await tree_of(job.node)
         await job.write("run/last.pt", contents(4))
+        await job.begin("run/step.txt", b"")
         await cluster.sleep(3)
         job.node.power_off()
         await cluster.sleep(2 * LEASE_S)

@@ -22,7 +22,7 @@ RENAMED = "model.pt optim.pt.tmp optim.pt.tmp>optim.pt"
 # the words, and whether the processes live on
 STORIES = {
     "a torn file": (f"{saves(PAIR)} | {PAIR}... 2s", False),
-    "between two files": (f"{saves(META)} | model.pt 1s", False),
+    "between two files": (f"{saves(META)} model.pt 1s |", False),
     "a smaller save long ago": (f"{saves(META)} model.pt 60s |", False),
     "a job that can finish its save": (f"{saves(PAIR)} model.pt 1s |", True),
     "a job that cannot close its file": (f"{saves(PAIR)} | {PAIR}... 2s", True),
@@ -39,7 +39,7 @@ STORIES = {
     "a lock inside a save": (f"{saves(PAIR)} model.pt optim.pt.lock... 1s |", True),
     "a report after a whole save": (f"{saves(PAIR)} {PAIR} report.txt... 1s |", True),
     "a torn rank": (f"{saves(RANKS)} | {RANKS}... 2s", False),
-    "numbered": (f"{saves(STEP)} | step_4/a.pt 1s", False),
+    "numbered": (f"{saves(STEP)} | step_4/a.pt step_4/b.pt... 2s", False),
     "a whole save": (f"{saves(META)} {META} 1s |", False),
     "an export": (f"{saves(PAIR)} final.pt 1s |", False),
     "a data set": (f"{saves('shard_#.bin')} 1s |", False),
@@ -56,7 +56,7 @@ async def mount_again(cluster, node):
 
 @PLACES
 @pytest.mark.parametrize("name", mostly_long(list(STORIES), *list(STORIES)[:4]))
-def test_a_save_that_has_lost_its_mount_is_undone(name, place):
+def test_a_save_that_has_lost_its_mount_is_undone_on_proof(name, place):
     async def story(cluster):
         words, cluster.jobs_outlive_mounts = STORIES[name]
         job = Story(cluster, node := await (cluster.add() if is_alone else second_node(cluster)))

@@ -151,7 +151,7 @@ def test_a_first_look_waits_for_all_of_the_save(layout, is_elected):
 
 
 @pytest.mark.parametrize("layout", mostly_long(list(LAYOUTS)[:3], "numbered, then fixed"))
-def test_a_resumed_job_dies_between_two_series(layout):
+def test_a_resumed_job_dies_in_the_second_of_two_series(layout):
     async def story(cluster):
         job, names = Process(node := await second_node(cluster)), LAYOUTS[layout]
         before = await train(cluster, job, names)
@@ -163,6 +163,7 @@ def test_a_resumed_job_dies_between_two_series(layout):
                 await job.read(name.format(3))
             await write(job, names[:1], 4)
             await cluster.sleep(3)  # this part becomes safe
+            await job.begin(names[1].format(4), b"")
             await job.kill()
             await cluster.sleep(5)
             assert await tree_of(node) == before
@@ -184,6 +185,7 @@ def test_a_resumed_job_is_lost_with_its_shell(training_s, written):
         await cluster.sleep(training_s)
         await job.makedirs("run/step_4")
         await write(job, NUMBERED[:written], 4)
+        await job.begin(NUMBERED[written].format(4), b"")
         await cluster.sleep(1)
         node.power_off()
         await cluster.sleep(3 * LEASE_S)
@@ -211,7 +213,7 @@ def test_the_earlier_jobs_of_a_lost_driver_are_no_part_of_its_last_one(status, i
         before = await train(cluster, job := Process(node, driver), NUMBERED, (1, 2))
         await job.exit()
         (job := Process(node, driver)).note_load(*(name.format(2) for name in NUMBERED))
-        await job.makedirs("run/step_3")
+        await job.begin(NUMBERED[0].format(3), b"")
         await cluster.sleep(0.1)
         node.power_off()
         await cluster.sleep(3 * LEASE_S)
@@ -231,6 +233,7 @@ def test_a_run_that_a_lost_driver_has_removed_stays_away(resumes, is_elected):
         await job.exit()
         (job := Process(node, driver)).note_load(*FIXED)
         await write(job, FIXED[:1], 4)
+        await job.begin(FIXED[1], b"")
         await job.kill()
         await cluster.sleep(1)
         if resumes:
@@ -416,6 +419,7 @@ def test_a_save_that_was_renamed_to_a_backup_returns(backup, written):
         for _ in range(2):
             await rotate(job)
             await write(job, names[:written], 5)
+            await job.begin(names[written], b"")
             await job.kill()
             await cluster.sleep(5)
             job = Process(node)

@@ -35,7 +35,7 @@ def test_the_return_of_a_node_mixes_no_histories(saved):
         await cluster.sleep(3 * LEASE_S)
         assert await tree_of(other) == wanted
 
-    run(story)
+    run(story, rules=[{"path": "run", "commit": "state.pt"}])
 
 
 def test_an_undo_brings_back_a_pointer_that_was_retargeted():

@@ -178,8 +178,8 @@ def test_rollback_brings_back_the_save_that_the_warning_names():
         job = Story(cluster, node := await cluster.add())
         await job.play(f"{saves(PAIR)} | model.pt 60s")
         node = await replace_node(cluster, node)
-        assert "`ckptfs rollback`" in doubts(node)[0]
-        await node._call(partial(node.parts.keeper.bring_back, "run/model.pt", is_dry_run=False))
+        assert "`ckptfs rollback run/optim.pt`" in doubts(node)[0]
+        await node._call(partial(node.parts.keeper.bring_back, "run/optim.pt", is_dry_run=False))
         assert await tree_of(node) == job.wanted
 
     run(story, **ALONE)
@@ -523,9 +523,10 @@ def test_a_torn_copy_does_not_decide_on_a_new_mount(last):
         await Process(node).write("run/copy.pt", torn)
         if last == "torn":
             await Process(node).write("run/optim.pt", torn)
-        await job.play("optim.pt !0 | 3s" if last == "whole" else "3s")
-        tree = await tree_of(await replace_node(cluster, node))
+        await job.play({"whole": "optim.pt !0 | 3s", "torn": "3s", "missing": "| 3s"}[last])
+        tree = await tree_of(node := await replace_node(cluster, node))
         assert tree == job.wanted | {"run/copy.pt": torn}
+        assert len(doubts(node)) == (last == "missing")
 
     run(story, **ALONE)
 
@@ -533,7 +534,7 @@ def test_a_torn_copy_does_not_decide_on_a_new_mount(last):
 def test_whatif_does_not_warn_of_a_save_that_is_undone():
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
-        await job.check(f"{saves('model.pt optim.pt')} | model.pt !kill 20s")
+        await job.check(f"{saves('model.pt optim.pt')} | model.pt optim.pt... !kill 20s")
         (preview,) = (await node.ask("preview", "run")).jobs
         assert not preview.outcomes[-1].is_warning
 

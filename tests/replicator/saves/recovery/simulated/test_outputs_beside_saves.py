@@ -78,7 +78,7 @@ def test_synced_bytes_stay_with_a_later_change_that_stays(has_progress):
 
 
 @pytest.mark.parametrize(("name", "stays"), [("frames_#.h5", True), ("done_#.json", False)])
-def test_a_synced_result_stays_without_its_save(name, stays):
+def test_a_synced_result_inside_a_save_stays_with_that_save(name, stays):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
         for step in "1234":
@@ -87,7 +87,7 @@ def test_a_synced_result_stays_without_its_save(name, stays):
             await job.play(f"step_{step}/optim.pt{'...' * (step == '4')}")
         await job.play("!kill 3s")
         tree = await tree_of(node)
-        assert "run/step_4/model.pt" not in tree and (key in tree) == stays
+        assert ("run/step_4/model.pt" in tree) == (key in tree) == stays
 
     run(story, **ALONE)
 

@@ -4,7 +4,13 @@ import pytest
 
 from fs.writers import journal
 from tests.cluster.simulation.stories import Story, saves
-from tests.replicator.saves.recovery.simulated.test_evidence import COMMIT, PAIR, STEP, play
+from tests.replicator.saves.recovery.simulated.test_evidence import (
+    COMMIT,
+    PAIR,
+    STEP,
+    play,
+    play_doubted,
+)
 from tests.support.virtual.cluster import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -25,7 +31,8 @@ def drifting(name):
 
 STORIES = {
     # what a save is
-    "a run below tmp": f"{saves(STAGED + ' tmp/b.pt.tmp>tmp/b.pt')} | {STAGED} -tmp/b.pt.tmp !kill",
+    "a run below tmp": f"{saves(STAGED + ' tmp/b.pt.tmp>tmp/b.pt')} | tmp/a.pt.tmp +tmp/b.pt.tmp 3s "
+    "tmp/a.pt.tmp>tmp/a.pt !kill",
     "a resumed job cleans up": f"{saves(STEP)} {LOAD} -step_3/optim.pt !kill",
     "metrics before a save": f"{saves('metrics.json 3s a.pt', pause_s=30)} metrics.json 3s | a.pt... !kill",
     "metrics of another process": f"{saves('metrics.json 1:a.pt')} metrics.json | 1:a.pt... 1:!kill",
@@ -37,7 +44,8 @@ STORIES = {
     "a notebook beside a job": f"{saves('a_0.pt')} | a_0.pt~ 9s 2:<a_0.pt 2:!0 1:+a_1.pt !kill",
     "a quick evaluator": f"{saves(EVALUATED)} | step_4/model.pt... !kill",
     "a killed evaluator": f"{saves(EVALUATED)} step_4/model.pt 1:!kill !kill",
-    "a rank without that word ends well": f"{saves('step_#/0.pt 1:step_#/1.pt')} | step_4/0.pt 1:!kill !0",
+    "a rank without that word ends well": f"{saves('step_#/0.pt 1:step_#/1.pt')} "
+    "| step_4/0.pt 1:step_4/1.pt... 1:!kill !0",
     "two shards for each rank": f"{saves('step_#/0.pt step_#/1.pt 1:step_#/2.pt')} !0 1:!0 9s | "
     "step_4/0.pt step_4/1.pt 1:step_4/2.pt... 1:!kill !kill",
     # certain
@@ -51,7 +59,6 @@ STORIES = {
     "a conversion": f"{saves(TRACKED)} !0 9s <step_3/model.pt 9s step_3/model.pt 90s !1",
     "a tracker in some saves": f"{saves(TRACKED)} {saves(STEP, [4])} {saves(TRACKED, [5])} "
     f"{saves(STEP, [6], 100)} !kill",
-    "a second phase": f"{saves(TRACKED)} {saves(PAIR)} | model.pt !kill",
     "a frequent file between the saves": f"{saves(TRACKED + ' 20s last.pt 20s last.pt')} | last.pt... !kill",
     "one file between the saves": f"{saves(TRACKED + ' 10s last.pt')} {saves(TRACKED, [4])} | last.pt... !kill",
     "an initial and a final model": f"model.pt 30s {saves(TRACKED)} model.pt 10s !1",
@@ -61,22 +68,28 @@ STORIES = {
     "| step_4/model.pt latest=step_4 9s !kill 1:!kill",
     "the next save before a late rank": f"{saves('step_#/rank_0.pt 1:step_#/rank_1.pt latest=step_#')} "
     "| step_4/rank_0.pt latest=step_4 9s step_5/rank_0.pt !kill 1:!kill",
-    # guessed
+    # habits
     "an unknown status": f"{saves(PAIR)} model.pt !unknown",
-    "ranks in another order": "step_1/a_0.pt step_1/b_0.pt 1:step_1/a_1.pt 1:step_1/b_1.pt 70s "
-    "| step_2/a_0.pt 1:step_2/a_1.pt !kill 1:!kill",
-    "a shard of what was not loaded": f"{saves(SHARDED)} !0 9s <step_3/model.pt 9s "
-    "| step_4/model.pt step_4/optim_0.pt !kill",
     "final weights, then an export": f"{saves(PAIR)} model.pt 3s final.pt !kill",
     "an error after the final export": f"{saves(PAIR)} model.pt final.pt !1",
     "a notebook saves its head again": "encoder.pt head.pt optim.pt 70s head.pt !kill",
     "a rare milestone": "last.pt epoch_0.pt 10s last.pt !kill",
     "a slow temporary file": f"{saves('a.pt b.tmp b.tmp>b.pt')} | a.pt 4s +b.tmp 4s !kill",
-    "slow ranks of a checkpoint": drifting("step_#/@.pt"),
-    "slow ranks by name": drifting("rank_@.pt"),
     "all ranks save less": f"{saves('a_0.pt b_0.pt 1:a_1.pt 1:b_1.pt')} a_0.pt 1:a_1.pt 60s !kill 1:!kill",
     "a rank skips a small file": f"{saves('a_0.pt s_0.json 1:a_1.pt 1:s_1.json')} "
     "a_0.pt s_0.json 1:a_1.pt 60s !kill 1:!kill",
+}
+# Only habits speak against what follows "|".
+DOUBTED = {
+    "a run below tmp": f"{saves(STAGED + ' tmp/b.pt.tmp>tmp/b.pt')} | {STAGED} -tmp/b.pt.tmp !kill",
+    "a rank without that word ends well": f"{saves('step_#/0.pt 1:step_#/1.pt')} | step_4/0.pt 1:!kill !0",
+    "a second phase": f"{saves(TRACKED)} {saves(PAIR)} | model.pt !kill",
+    "ranks in another order": "step_1/a_0.pt step_1/b_0.pt 1:step_1/a_1.pt 1:step_1/b_1.pt 70s "
+    "| step_2/a_0.pt 1:step_2/a_1.pt !kill 1:!kill",
+    "a shard of what was not loaded": f"{saves(SHARDED)} !0 9s <step_3/model.pt 9s "
+    "| step_4/model.pt step_4/optim_0.pt !kill",
+    "slow ranks of a checkpoint": drifting("step_#/@.pt"),
+    "slow ranks by name": drifting("rank_@.pt"),
 }
 COMMITTED = f"{STEP} step_#/meta.json"
 READER = "actor.pt 1:critic.pt meta.json 2s <critic.pt"
@@ -101,6 +114,11 @@ WITH_COMMIT = {
 @pytest.mark.parametrize("name", STORIES)
 def test_a_story_needs_a_special_case(name):
     play(STORIES[name], "alone")
+
+
+@pytest.mark.parametrize("name", DOUBTED)
+def test_a_doubt_needs_a_special_case(name):
+    play_doubted(DOUBTED[name], "alone")
 
 
 @pytest.mark.parametrize("name", WITH_COMMIT)
@@ -139,7 +157,8 @@ def test_a_save_may_be_larger_than_the_record_of_its_writer(monkeypatch, name, l
     monkeypatch.setattr(journal, "MIN_WRITES", 2)
     monkeypatch.setattr(journal, "MAX_WRITES", 3)
     words = {"whole": shards(name), "short": f"| {shards(name, 8)}", "torn": f"| {shards(name)}..."}
-    play(f"{saves(shards(name))} {saves(words[last], [4], 0)} !kill", "alone")
+    check = play_doubted if last == "short" else play
+    check(f"{saves(shards(name))} {saves(words[last], [4], 0)} !kill", "alone")
 
 
 def test_a_resumed_rank_is_lost_before_its_first_file():
