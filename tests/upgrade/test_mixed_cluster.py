@@ -28,6 +28,7 @@ from tests.cluster.recovery.jobs import (
     Linked,
     Numbered,
     Patched,
+    inside_second_rank,
     resume_all,
     save_all,
     wait,
@@ -145,7 +146,9 @@ def test_job_resumes_after_a_loss_during_the_upgrade(site, upgraded, victim, def
         save_all(ranks, 4, finishes=False)
     else:
         save_all(ranks, 3, TOO_LARGE_TO_COPY)
-    cluster[victim].kill_supervisor()
+    is_unfinished = defect == "unfinished"
+    with inside_second_rank(ranks[1], 4) if is_unfinished else contextlib.nullcontext():
+        cluster[victim].kill_supervisor()
     cluster.start("n")
     ranks[1] = cluster["n"]
     assert resume_all(ranks) == {step}

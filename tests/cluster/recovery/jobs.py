@@ -1,9 +1,10 @@
 """Small jobs that save and resume in the usual layouts. They know nothing of ckptfs. Each root is one rank's mount."""
 
+import contextlib
 import os
 import shutil
 
-from tests.support.waiting import DEADLINE
+from tests.support.waiting import DEADLINE, wait_until
 
 SIZE = 128 << 10
 
@@ -37,6 +38,9 @@ class Numbered:
             write(root / self.name / f"step_{step}/rank_{rank}.pt", weights(step, rank, size))
         if finishes:
             self.finish(roots[0] / self.name, step)
+
+    def second_file(self, root, step):
+        return root / self.name / f"step_{step}/rank_1.pt"
 
     def finish(self, run, step):
         for old in set(run.glob("step_*")) - {run / f"step_{step}"}:
@@ -83,6 +87,9 @@ class InPlace:
         for rank, root in enumerate(roots if finishes else roots[:1]):
             self.write(root / self.name / f"optim_{rank}.pt", weights(step, rank, size))
 
+    def second_file(self, root, step):
+        return root / self.name / "optim_1.pt"
+
     def write(self, path, data):
         write(path, data)
 
@@ -92,6 +99,9 @@ class InPlace:
 
 class Renamed(InPlace):
     name = "renamed"
+
+    def second_file(self, root, step):
+        return super().second_file(root, step).with_suffix(".tmp")
 
     def write(self, path, data):
         write(path.with_suffix(".tmp"), data)
@@ -113,10 +123,28 @@ JOBS = Numbered(), Tracked(), Linked(), InPlace(), Renamed(), Patched()
 UNDONE = JOBS[:-1]  # a change in place is undone only if it is lost
 
 
+DECLARED = '[[rules]]\npath = "**"\ncommit = "*_1.pt"\n'  # the second rank ends each save
+
+
 def save_all(mounts, step, size=SIZE, *, finishes=True):
     for job in JOBS:
         if finishes or job in UNDONE:
             job.save([mount.path for mount in mounts], step, size, finishes=finishes)
+
+
+@contextlib.contextmanager
+def inside_second_rank(mount, step):
+    """Keeps a file of each job open. That is the proof of an unfinished save, if the block kills the mount."""
+    files = [job.second_file(mount.path, step).open("wb", 0) for job in UNDONE]
+    try:
+        for file in files:
+            file.write(b"torn")
+        wait_until(lambda: len(mount.ask("checkpoints")["writing"]) >= len(files), "the marks")
+        yield
+    finally:
+        for file in files:
+            with contextlib.suppress(OSError):
+                file.close()
 
 
 def resume_all(mounts):

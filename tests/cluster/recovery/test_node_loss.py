@@ -17,6 +17,7 @@ from tests.cluster.recovery.jobs import (
     SIZE,
     InPlace,
     Numbered,
+    inside_second_rank,
     resume_all,
     save_all,
     wait,
@@ -29,6 +30,7 @@ from tests.support.tiers import only_long
 from tests.support.waiting import DEADLINE, wait_until
 
 SLOW_LINK = "peer_mib_s = 1.0\n"
+ENDS_WITH_RANK_1 = '[[rules]]\npath = "numbered"\ncommit = "rank_1.pt"\n'
 TOO_LARGE_TO_COPY = 30 << 20
 
 
@@ -84,7 +86,8 @@ def test_jobs_survive_two_losses_inside_saves(nodes, store, persist):
     Numbered().save([neighbour] * 2, 2, finishes=False)
     for name, step in (("d", 3), ("e", 4)):
         save_all(ranks, step, finishes=False)
-        ranks[1].kill_supervisor()
+        with inside_second_rank(ranks[1], step):
+            ranks[1].kill_supervisor()
         ranks[1] = nodes.add(name)
         assert resume_all(ranks) == {step - 1}
         save_all(ranks, step)
@@ -157,7 +160,7 @@ def test_a_whole_checkpoint_needs_no_recovery(nodes):
 @pytest.mark.parametrize("victim", ["a", "b"], ids=["elected", "other"])
 @pytest.mark.timed
 def test_a_process_that_starts_after_a_loss_waits_for_no_lease(nodes, victim):
-    nodes.settings = "lease_s = 600.0\n"
+    nodes.settings = "lease_s = 600.0\n" + ENDS_WITH_RANK_1
     mounts = {name: nodes.add(name) for name in "ab"}
     dying = mounts.pop(victim)
     (other,) = mounts.values()
@@ -190,6 +193,7 @@ def test_a_process_that_starts_after_a_loss_waits_for_no_lease(nodes, victim):
 
 @pytest.mark.timed
 def test_a_save_that_nobody_finishes_is_set_aside_later(nodes):
+    nodes.settings += ENDS_WITH_RANK_1
     one, two = map(nodes.add, "ab")
     Numbered().save([one.path, two.path], 1)
     wait(one, "replicated")

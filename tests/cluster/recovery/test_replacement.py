@@ -4,7 +4,16 @@ import re
 
 import pytest
 
-from tests.cluster.recovery.jobs import JOBS, SIZE, resume_all, save_all, wait, weights, write
+from tests.cluster.recovery.jobs import (
+    DECLARED,
+    JOBS,
+    SIZE,
+    resume_all,
+    save_all,
+    wait,
+    weights,
+    write,
+)
 from tests.support.scrape import Scrape
 from tests.support.waiting import wait_until
 
@@ -26,6 +35,7 @@ def fetched_bytes(mount):
 @pytest.mark.timed
 @pytest.mark.long
 def test_the_replacement_fetches_the_part_that_came_back(nodes):
+    nodes.settings += DECLARED
     first, second, third = map(nodes.add, "abc")
     for step in (1, 2):
         save_all([third, second], step)

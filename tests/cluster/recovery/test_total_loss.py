@@ -12,6 +12,7 @@ from tests.cluster.recovery.jobs import (
     UNDONE,
     InPlace,
     Numbered,
+    inside_second_rank,
     resume_all,
     save_all,
     wait,
@@ -21,6 +22,8 @@ from tests.support.harness import Mount
 from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
 from tests.support.walking import stored_files
+
+MARK_S = 3  # until the store knows that the saves have gone on
 
 
 @pytest.fixture
@@ -43,6 +46,14 @@ def wait_for_first_ranks(mount, store, step):
     wait_until(lambda: count() == len(UNDONE), "the upload of half a save")
 
 
+def kill_in_second_rank(mounts, store, step):
+    wait_for_first_ranks(mounts[0], store, step)
+    with inside_second_rank(mounts[-1], step):
+        time.sleep(MARK_S)
+        for mount in mounts:
+            mount.kill_supervisor()
+
+
 @pytest.mark.parametrize(
     "successor", mostly_long(["same cluster", "new cluster", "single mount"], "new cluster")
 )
@@ -54,9 +65,7 @@ def test_half_a_save_in_the_store_is_set_aside(nodes, make_cluster, start_single
         save_all(ranks, step)
         wait(ranks[0])
     save_all(ranks, 3, finishes=False)
-    wait_for_first_ranks(ranks[0], store, 3)
-    for mount in ranks:
-        mount.kill_supervisor()
+    kill_in_second_rank(ranks, store, 3)
     cluster = nodes if successor == "same cluster" else make_cluster(nodes.etcd)
     cluster.settings, cluster.options = nodes.settings, nodes.options
     new = start_single() if successor == "single mount" else cluster.add("c", "--take-over")
@@ -78,9 +87,7 @@ def test_half_a_save_after_a_pause_is_set_aside(nodes, start_single, store):
         wait(ranks[0])
     time.sleep(DUE_NS / 1e9 + 1)
     save_all(ranks, 3, finishes=False)
-    wait_for_first_ranks(ranks[0], store, 3)
-    for mount in ranks:
-        mount.kill_supervisor()
+    kill_in_second_rank(ranks, store, 3)
     assert resume_all([start_single()] * 2) == {2}
 
 
@@ -93,8 +100,7 @@ def test_a_cold_mount_protects_the_checkpoint_that_it_finds(start_single, store)
     second = start_single()
     shutil.rmtree(second.path / "numbered/step_2")
     save_all([second, second], 3, finishes=False)
-    wait_for_first_ranks(second, store, 3)
-    second.kill_supervisor()
+    kill_in_second_rank([second], store, 3)
     third = start_single()
     assert resume_all([third, third]) == {2}
 

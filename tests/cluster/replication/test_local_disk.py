@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from tests.cluster.recovery.jobs import JOBS, resume_all, save_all, wait
+from tests.cluster.recovery.jobs import DECLARED, JOBS, resume_all, save_all, wait
 from tests.cluster.replication.test_copies import members_of
 from tests.support.local_disk import MIB, ThinDisk, data_of, files_on, wait_sealed
 from tests.support.scrape import Scrape
@@ -86,6 +86,7 @@ def test_the_files_of_a_vanished_disk_get_new_copies(nodes, add, tmp_path):
 @pytest.mark.timed
 @pytest.mark.long
 def test_an_overwritten_checkpoint_comes_back_from_the_disk(nodes, add, tmp_path):
+    nodes.settings += DECLARED
     a, b, _ = (add(name, size="16MiB") for name in "abc")
     save_all([b, a], 1, 4 * MIB)
     wait(b, "replicated")

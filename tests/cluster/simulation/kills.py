@@ -44,6 +44,8 @@ class Job:
         files = []
         for rank, key in zip(self.ranks, keys, strict=False):
             await self._call(rank.makedirs, key.rpartition("/")[0])
+            if not files:  # a new directory alone is no proof, and stays as without ckptfs
+                self.calls = max(self.calls, 1)
             files.append((rank, key, await self._call(rank.begin, key + suffix, data[:1000])))
         for rank, key, fh in files:
             rank.node.append(fh, data[1000:])

@@ -14,6 +14,9 @@ for step, names in enumerate(sys.stdin, 1):
     for name in names.split():
         with open(f"{sys.argv[1]}/step_{step}/{name}.pt", "wb") as file:
             file.write(bytes(2 << 20))
+    if names == "model\\n":
+        with open(f"{sys.argv[1]}/step_{step}/optimizer.pt.tmp", "wb") as file:
+            file.write(bytes(2 << 20))
     print(flush=True)
 """
 CRASHES = {

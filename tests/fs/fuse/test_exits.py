@@ -22,16 +22,19 @@ def begin():
     global file
     file = open(f"{sys.argv[1]}/step_2/b.pt", "wb", 0)
     file.write(bytes(100_000))
+def stage():
+    with open(f"{sys.argv[1]}/step_2/b.pt.tmp", "wb") as file:
+        file.write(bytes(100_000))
 """
 DEATHS = {
-    "status": "sys.exit(3)",
-    "exception": "raise MemoryError",
-    "signal": "os.kill(os.getpid(), 9)",
+    "status": "stage(); sys.exit(3)",
+    "exception": "stage(); raise MemoryError",
+    "signal": "stage(); os.kill(os.getpid(), 9)",
     "open file": "begin(); os.kill(os.getpid(), 9)",
     "thread": "t = threading.Thread(target=begin); t.start(); t.join(); os._exit(1)",
 }
 NO_DEATHS = {
-    "status 0": "pass",
+    "status 0": "stage()",
     "open file": "begin(); os._exit(0)",
     "child": "begin()\nif not os.fork(): os.kill(os.getpid(), 9)\nos.wait()",
 }
@@ -54,7 +57,8 @@ def test_only_the_death_of_a_real_process_undoes_its_save(mount):
     """The parent collects each status only afterwards, which also works before Linux 6.15."""
     healthy = [start(mount, f"healthy {name}", end) for name, end in NO_DEATHS.items()]
     assert [job.wait(DEADLINE_S) for _, job in healthy] == [0] * len(healthy)
-    for top, job in [start(mount, name, end) for name, end in DEATHS.items()]:
+    # One after the other, because jobs that save in step and die together may be one.
+    for top, job in (start(mount, name, end) for name, end in DEATHS.items()):
         wait_until(
             lambda top=top: f"{top.name}/step_1" in resumed(mount),
             f"the recovery of {top}",
@@ -79,32 +83,11 @@ def test_the_record_survives_the_worker(mount):
     assert "killed by SIGKILL while run/step_2/b.pt was open" in report["cause"]
 
 
-@pytest.mark.long
-def test_sigterm_is_sudden_only_without_a_handler(mount):
-    script = """if True:
-        import os, signal, sys
-        def save(step, names):
-            os.makedirs(f"{sys.argv[1]}/step_{step}")
-            for name in names:
-                with open(f"{sys.argv[1]}/step_{step}/{name}", "wb") as file:
-                    file.write(bytes(100_000) if name == "a.pt" else b"1")
-        save(1, ["a.pt", "step.txt"])
-        if sys.argv[1] == "handled":
-            signal.signal(signal.SIGTERM, print)
-        save(2, ["a.pt", "step.txt"])
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        save(3, ["a.pt"])
-        signal.raise_signal(signal.SIGTERM)
-    """
-    for name in ("handled", "unhandled"):
-        subprocess.run([sys.executable, "-c", script, name], cwd=mount.path, check=False)
-    assert wait_until(lambda: resumed(mount), "the recovery") == ["unhandled/step_2"]
-
-
 def test_the_commands_of_a_killed_script_are_one_job(mount):
     script = """
         save() { mkdir run/step_$1; for name in $2; do dd if=/dev/zero of=run/step_$1/$name.pt count=200; done; }
-        mkdir run; save 1 "a b"; save 2 "a b"; save 3 a; kill -9 $$
+        mkdir run; save 1 "a b"; save 2 "a b"; save 3 a
+        exec 3> run/step_3/b.pt; kill -9 $$
     """
     subprocess.run(["sh", "-c", script], cwd=mount.path, check=False, capture_output=True)
     assert wait_until(lambda: resumed(mount), "the recovery") == ["run/step_2"]

@@ -28,6 +28,7 @@ for step in range(1, 5):
         with open(f"{sys.argv[1]}/{name}.safetensors", "wb") as file:
             file.write(len(head).to_bytes(8, "little") + head + bytes([step]) * (2 << 20))
         if step == 4:
+            torn = open(f"{sys.argv[1]}/optimizer.safetensors", "wb")
             os.kill(os.getpid(), 9)
     time.sleep(4)
 """

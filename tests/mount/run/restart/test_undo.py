@@ -13,6 +13,7 @@ for step in 1, 2, 3, 4:
     os.mkdir(f"step_{step}")
     pathlib.Path(f"step_{step}/model.pt").write_bytes(pickle.dumps(bytes(2_000_000)))
     if step == 4:
+        torn = open(f"step_{step}/optim.pt", "wb")
         os.kill(os.getpid(), 9)
     pathlib.Path(f"step_{step}/optim.pt").write_bytes(pickle.dumps(bytes(2_000_000)))
     subprocess.run(["ckptfs", "wait", "."], check=True)

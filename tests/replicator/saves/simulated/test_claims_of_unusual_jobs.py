@@ -197,12 +197,12 @@ def test_a_file_that_an_exception_has_torn_is_held_back():
     ],
     ids=["same job", "fewer ranks"],
 )
-def test_a_recovery_blames_only_a_file_that_is_missing(resume, savers, blamed):
+def test_a_warning_blames_only_a_file_that_is_missing(resume, savers, blamed):
     async def story(job):
         await job.play(f"{saves(ranks(3, 'step_#/rank_@.pt'))} {resume} |")
         await job.play(
             f"{ranks(savers, 'step_4/rank_@.pt')} {ranks(2 if resume else 3, '!kill')} 70s"
         )
-        assert f"before it had written {blamed})" in "".join(job.cluster.log)
+        assert f"the save lacks {blamed};" in "".join(job.cluster.log)
 
     play(story)

@@ -59,7 +59,10 @@ TORN = f"{WHOLE} step_4/a.pt step_4/notes.json step_4/export.pt step_4/b.pt... !
 FAILURES = {
     "a truncated file": (TORN, {"a.pt", "notes.json", "export.pt"}),
     "fixed names": (f"{saves('a.pt b.pt')} a.pt b.pt... !kill 3s", {"a.pt"}),
-    "a file that is only missing": (f"{WHOLE} step_4/a.pt !kill 3s", {"a.pt"}),
+    "a tracker that is only missing": (
+        f"{saves('step_#/a.pt latest=step_#')} step_4/a.pt !kill 3s",
+        {"a.pt"},
+    ),
 }
 
 

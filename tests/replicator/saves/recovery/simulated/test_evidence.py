@@ -222,7 +222,8 @@ def test_a_trial_of_a_sweep_goes_back_when_it_starts_again(place):
     async def story(cluster):
         job = Story(cluster, await (cluster.add() if place == "alone" else second_node(cluster)))
         await job.play(f"{saves('0/a.pt 1:1/a.pt')} | +0/a.pt 1:1/a.pt... 1:!kill 15s")
-        assert await tree_of(node := job.nodes[0]) != job.wanted
+        node = job.nodes[0]
+        assert await tree_of(node) != job.wanted
         await look(cluster, node, "run/1/")
         assert await tree_of(node) == job.wanted
 
@@ -482,9 +483,7 @@ def test_the_reason_for_no_reaches_log_and_status(caplog, last, reason, is_warni
 
 @pytest.mark.parametrize("end", ["!kill", "!lost"])
 @pytest.mark.parametrize(
-    "last",
-    ["step_4/model.pt", *(saves(STEP + end, [4], 0) for end in ("", "..."))],
-    ids=["half", "whole", "torn"],
+    "last", ["step_4/model.pt", *(f"step_4/model.pt step_4/optim.pt{end}" for end in ("", "..."))]
 )
 def test_whatif_foretells_the_recovery(last, end):
     async def story(cluster):
