@@ -37,7 +37,7 @@ async def resumed(job, shard, marker):
 
 @pytest.mark.parametrize("end", ["!kill", "STATE... !kill", "lost"])
 @pytest.mark.parametrize("state", ["recipe_state.pt", "replay_buffer.pkl"])
-def test_state_after_the_marker_is_not_mixed(state, end):
+def test_state_after_the_marker_is_undone_or_doubted(state, end):
     async def story(job):
         await job.play(saves(f"step_#/model.pt latest=step_# 0.5s {state}", pause_s=20))
         await job.play("| step_4/model.pt latest=step_4 0.5s")
@@ -47,7 +47,11 @@ def test_state_after_the_marker_is_not_mixed(state, end):
             node = await new_mount(job)
         else:
             await job.play(f"{end.replace('STATE', state)} 70s")
-        assert not await changed(job, node), await says(node)
+        if end == "!kill":  # only a habit says that the state is missing
+            assert await changed(job) == ["run/latest", "run/step_4/model.pt"]
+            assert not await is_safe(node)
+        else:
+            assert not await changed(job, node), await says(node)
 
     play(story)
 
@@ -165,7 +169,8 @@ def test_a_wait_inside_the_first_resumed_save_accepts_nothing():
         await job.play("rank_0.pt")
         await job.nodes[0].ask("wait", "run", timeout_s=60.0)
         await job.play(f"{KILL} 70s")
-        assert not await changed(job)
+        assert await changed(job) == ["run/rank_0.pt"]
+        assert not await is_safe(job.nodes[0])
 
     play(story)
 
