@@ -53,7 +53,7 @@ class Recorder:
     def note_published(self, cut: Cut, plan: Plan, switched: Switched) -> None:
         """Records that the store has a cut."""
         if cut.has_whole_save and plan.uploads:
-            self.safe.note_cut(self.unit, cut.at_ns)
+            self.safe.note_cut(self.unit, cut.at_ns, switched.replaced)
         self.cuts.note_published(self.unit, cut.choice)
         self.outputs.note_published(self.unit, cut.at_ns, plan.uploads)
         self.deletions.note_published(self.unit, switched.spared, switched.replaced)

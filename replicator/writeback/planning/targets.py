@@ -20,7 +20,7 @@ from fs.policy.series import UploadAction
 from replicator.saves.batches import in_batches, is_true_of_all, keep_if
 from replicator.saves.local_site import attr_of
 from replicator.writeback.context import TransferContext
-from replicator.writeback.planning.deletions import follows_successor
+from replicator.writeback.planning.deletions import ReplacedObjects, follows_successor
 from replicator.writeback.planning.differences import RECORDED, Difference, Version
 from replicator.writeback.planning.followers import Followers
 from replicator.writeback.planning.plan import is_private_directory
@@ -112,10 +112,12 @@ class StoreTargets:
         carried, paths = set(checkpoint.carried), self._transfer.paths
         directories = {each.key.rstrip("/"): each for each in checkpoint.directories}
 
+        is_passed = self._passed and not self._passed.isdisjoint(checkpoint.files)
+
         def can_send(file: SavedFile) -> bool:
             if self._is_in_place(file):
                 return True
-            if self._passed and file in self._passed:
+            if is_passed:
                 return False
             if self._is_overtaken(file):
                 return not file.has_bytes or file.key in carried or bool(self.objects_of(file))
@@ -235,12 +237,15 @@ class StoreTargets:
                 for pointer in filterfalse(self._is_overtaken, pointers):
                     self._add(changes, pointer, tuple(sorted(entries)))
 
-    def note_cut(self, unit: str, at_ns: int) -> None:
+    def note_cut(self, unit: str, at_ns: int, replaced: ReplacedObjects) -> None:
         """Gives up the targets that a published cut with a whole save has passed."""
+        leaving = {row.key for rows in replaced.values() for row in rows}
         writers = self._schedule.book.writers
         files = {target.largest(): target for target in self._targets() if target.files}
         self._passed.intersection_update(files)
         for file, target in files.items():
+            if leaving and any(one.key in leaving for one in target.files):
+                self._passed.add(file)  # its .metadata would arrive while its shards leave
             deletion = writers.deletion_of(file.ino)
             if deletion is None or deletion.began_ns > at_ns or self._has_name(file):
                 continue

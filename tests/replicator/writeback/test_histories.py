@@ -85,18 +85,11 @@ def test_a_reader_sees_complete_checkpoints() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    reason="the shards of a replaced target are let go while its marker is being uploaded",
-    strict=True,
-    raises=AssertionError,
-)
 def test_a_marker_that_arrives_after_a_crash_leaves_before_its_shards() -> None:
-    # About one order in ten shows the fault.
+    # In about one order in ten, a cut replaces a target of which the store has only the shards.
     code = f"import {MODULE} as m\nfor order in range(100): m.run_history(1, 'memory', order)"
     done = _run_python("-c", code)
-    if done.returncode and ".metadata names files that never existed" not in done.stderr:
-        raise RuntimeError(done.stderr)
-    assert not done.returncode
+    assert not done.returncode, done.stderr
 
 
 async def _train(history: History, keep: int, lags: list[int]) -> None:
