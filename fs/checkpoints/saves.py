@@ -199,7 +199,9 @@ class SaveHistory:
                 for other in self.saves
             )
             if not is_of_another:
-                save.pointers[pointer.key] = pointer
+                # CURRENT.new is no second pointer once it has become CURRENT.
+                others = {key: one for key, one in save.pointers.items() if one.ino != pointer.ino}
+                save.pointers = others | {pointer.key: pointer}
 
     def forget_files(self, keys: set[str]) -> None:
         """Removes files from all saves. An output or a learned name is known only after its first versions."""
