@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from fs.checkpoints.completeness import has_final_marker, role_of
-from fs.checkpoints.formats import is_dcp_metadata
 from fs.checkpoints.frameworks import FINAL_MARKERS
+from fs.checkpoints.pointers import is_index
 from fs.checkpoints.records import Habit, OpenWriter, SavedFile, WholeSave, replace
 
 # the mark of an open file can be this much earlier or later than its versions
@@ -173,10 +173,10 @@ class Save:
     def data(self) -> list[SavedFile]:
         return [file for file in self.written.values() if file.is_data]
 
-    def dcp_indexes(self) -> dict[str, SavedFile]:
-        """Returns each .metadata. Beside fixed names, such a small file is not among *written*."""
+    def indexes(self) -> dict[str, SavedFile]:
+        """Returns each index, such as .metadata. Beside fixed names, such a small file is not among *written*."""
         files = {} if self.label else self.listing.files
-        return {key: one for key, one in files.items() if is_dcp_metadata(key.rpartition("/")[2])}
+        return {key: one for key, one in files.items() if is_index(key)}
 
     def results(self) -> set[str]:
         """Returns the files that no later save needs: those of an evaluator, and small ones well after the weights."""

@@ -192,7 +192,7 @@ class KeptSeries:
     def begin_examining(self) -> None:
         """A review begins to check formats. Only the versions of known saves still need verdicts."""
         known = {file.id for save in self.history.saves for file in save.written.values()}
-        known |= {one.id for save in self.history.saves[-1:] for one in save.dcp_indexes().values()}
+        known |= {one.id for save in self.history.saves[-1:] for one in save.indexes().values()}
         self.verdicts = {key: each for key, each in self.verdicts.items() if key in known}
 
     def note_verdict(self, file: SavedFile, verdict: FileVerdict) -> None:

@@ -66,7 +66,7 @@ class SeriesReader:
         wanted = _newest(series, listings, is_recovery=is_recovery or bool(series.silent_rank))
         for label in listings.keys() - wanted:
             del listings[label]
-        above = self._directories_above(series)
+        above, stored = self._directories_above(series), await self._stored_trackers(series)
         for label, listing in listings.items():
             listing.directories += above
             await self._descend(series, listing)
@@ -78,9 +78,13 @@ class SeriesReader:
                 for key in listing.outputs:
                     listing.files.pop(key, None)
             listing.evaluations = self._evaluations(listing) if label else set()
+            # The stored `latest` says nothing about a slot that the job has begun to write again.
+            weights = (one for one in listing.files.values() if stored and one.is_data)
+            weights_ns = max((one.mtime_ns for one in weights), default=0)
+            earlier = (each for each in stored if each.mtime_ns >= weights_ns)
             listing.pointers = [
                 each
-                for each in series.trackers.values()
+                for each in (*earlier, *series.trackers.values())
                 if each.text
                 and mentions(each.key, each.text.decode(errors="replace"), groups[label])
             ]
@@ -182,6 +186,22 @@ class SeriesReader:
                 trackers[file.key] = replace(file, text=text)
         series.note_trackers(trackers)
 
+    async def _stored_trackers(self, series: KeptSeries) -> list[SavedFile]:
+        """Returns the versions of trackers that a cut has uploaded, and the job has replaced, between two reviews.
+
+        The store's `latest` names step_4/, so that is durable, and must become the safe checkpoint.
+        """
+        saves, safe = series.history.saves, series.record.store.safe
+        if self._store is None or safe is None:
+            return []
+        seen = {pointer.id for save in saves for pointer in save.pointers.values()}
+        seen |= {tracker.id for tracker in series.trackers.values()}
+        return [
+            replace(file, text=await self._read_text(file))
+            for file in filter(None, map(self._store.stored_version, series.trackers))
+            if file.id not in seen and file.mtime_ns > safe.saved_ns and is_pointer(file)
+        ]
+
     async def _read_text(self, file: SavedFile) -> bytes | None:
         return await self.read(file, lambda read: read(0, file.size)) if file.size else b""
 
@@ -193,7 +213,7 @@ class SeriesReader:
             file
             for save in history.current.values()
             if not save.is_complete
-            for key, file in (save.dcp_indexes() | save.written).items()
+            for key, file in (save.indexes() | save.written).items()
             if file.id not in series.verdicts and key in save.listing.files
         ]
 

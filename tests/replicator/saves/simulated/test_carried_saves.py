@@ -12,19 +12,7 @@ from tests.support.virtual.network import STORE
 SIZE = 70_000
 
 
-@pytest.mark.parametrize(
-    "sees_it",
-    [
-        True,
-        pytest.param(
-            False,
-            marks=[
-                pytest.mark.long,
-                pytest.mark.xfail(strict=True, reason="status is ahead of the keeper"),
-            ],
-        ),
-    ],
-)
+@pytest.mark.parametrize("sees_it", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_no_loss_goes_back_beyond_a_durable_save(sees_it, monkeypatch):
     turn, review = trio.Lock(), Reviewer.review
 
@@ -74,7 +62,7 @@ def test_no_loss_goes_back_beyond_a_durable_save(sees_it, monkeypatch):
         assert await elected.read("run/step_4/model.pt") == bytes([4]) * SIZE
 
     monkeypatch.setattr(Reviewer, "review", review_in_turn)
-    for seed in range(1 if sees_it else 20):  # the fault shows with about two seeds in three
+    for seed in range(1 if sees_it else 20):  # the order of the requests matters
         run(story, seed=seed, has_store=True, replicas=0)
 
 
