@@ -6,7 +6,6 @@ Invariant: a partial copy is not complete, so the save before it stays. That is 
 import posixpath
 
 from fs.checkpoints.completeness import missing_shards
-from fs.checkpoints.formats import is_dcp_metadata
 from fs.checkpoints.save import Save
 from replicator.saves.book import KeptSeries, SeriesBook
 
@@ -23,7 +22,7 @@ def mixed_saves(series: KeptSeries, book: SeriesBook) -> dict[Save, str]:
 
 
 def _old_shard(series: KeptSeries, book: SeriesBook, save: Save) -> str:
-    """DCP writes each shard that its .metadata names anew. But `rsync --checksum` skips an equal one each time."""
+    """A job writes each shard that its index names anew. But `rsync --checksum` skips an equal one each time."""
     before, files = series.history.predecessor_of(save), save.listing.files
     if before is None or before.checkpoint is None:
         return ""
@@ -31,11 +30,14 @@ def _old_shard(series: KeptSeries, book: SeriesBook, save: Save) -> str:
     unchanged = {key for key, file in files.items() if (key, file.id, file.mtime_ns) in old}
     changed, authors = files.keys() - unchanged, book.writers.authors(save.written.values())
     for previous in series.history.saves[-2:-1]:
-        if previous.data() and authors and all(one.has_ended_well for one in authors):
+        # Only DCP always writes all shards. Other jobs may leave a frozen one alone in each save.
+        is_dcp = any(key.endswith(".distcp") for key in unchanged)
+        has_ended_well = authors and all(one.has_ended_well for one in authors)
+        if previous.data() and (has_ended_well or not is_dcp):
             unchanged &= previous.written.keys()
     for key in sorted(changed):
         directory, name = posixpath.split(key)
-        verdict = series.verdicts.get(files[key].id) if is_dcp_metadata(name) else None
+        verdict = series.verdicts.get(files[key].id)
         for shard in verdict.names if verdict else ():
             if posixpath.join(directory, shard) in unchanged:
                 return f"its {name} names {shard}, which is still that of the save before"

@@ -107,9 +107,7 @@ CASES += [
 @pytest.mark.parametrize(
     ("layout", "tool", "folder", "at"), mostly_long(CASES, ("dcp", "--delete", "step_#", 1))
 )
-def test_the_store_keeps_the_save_before_a_partial_copy(
-    request, tmp_path, layout, tool, folder, at
-):
+def test_the_store_keeps_the_save_before_a_partial_copy(tmp_path, layout, tool, folder, at):
     def status():
         return json.loads(mount.cli("status", str(job.run), "--json", check=False).stdout)["run"]
 
@@ -123,10 +121,6 @@ def test_the_store_keeps_the_save_before_a_partial_copy(
 
         job.die_in_copy(4, at)
         mount.cli("wait", str(job.run))  # the partial copy goes as far as it ever will
-        if layout != "dcp" and (tool, folder) == ("cp", "last"):
-            wait_until(lambda: not job.is_below(store, 3), "the known fault")
-            why = "each command has ended well, the index finds its shards, and a user has waited"
-            request.applymarker(pytest.mark.xfail(reason=why, strict=True, raises=AssertionError))
         text = mount.cli("status", str(job.run), check=False).stdout
         is_whole = job.is_below(
             job.run, 3
