@@ -23,6 +23,7 @@ from fs.checkpoints.kinds import NOTE_BYTES, Suffix
 from fs.checkpoints.lacks import Shape, missing_roles
 from fs.checkpoints.records import MAX_FILES, Habit, SavedFile, VersionId, WholeSave, replace
 from fs.checkpoints.save import DELETED, SAME_WRITE_NS, Save, SaveListing, SaveVerdict
+from fs.checkpoints.vocabulary import is_named_like_marker
 
 PATIENCE_NS = 600 * 10**9
 MIN_BREAK_NS = 250 * 10**6
@@ -40,6 +41,7 @@ class Circumstances(NamedTuple):
     *declared*: the verdicts on the saves that a file ends.
     *pruned*: the saves from which a user has removed files.
     *mixed*: why a save still has bytes of its predecessor.
+    *ends*: the keys of the removed files that declare the end of a save.
     """
 
     now_ns: int
@@ -51,6 +53,7 @@ class Circumstances(NamedTuple):
     declared: Mapping[Save, SaveVerdict] = MappingProxyType({})
     pruned: Container[Save] = ()
     mixed: Mapping[Save, str] = MappingProxyType({})
+    ends: Container[str] = ()
 
 
 class SaveHistory:
@@ -456,18 +459,12 @@ class SaveHistory:
     def _may_begin_next(self, save: Save, removed: SavedFile, facts: Circumstances) -> bool:
         """Returns whether the removal of a small file beside fixed names may be the beginning of the next save.
 
-        A removal belongs to the nearer save: that of `done` to the next one, and that of a lock to the last one.
+        That holds for a declared end, and for `done` or state.json if the save before had it too. Not for a flag.
         """
-        length_ns, before = PATIENCE_NS, self.predecessor_of(save)
-        has_followed = all(one.mtime_ns <= removed.mtime_ns for one in save.data())
-        may_be_part = has_followed or Suffix.TEXT.fits(removed.key)
-        earlier = before.checkpoint.files if before and before.checkpoint else ()
-        # No save has written train.pid.
-        is_older = before is not None and removed.mtime_ns < before.first_ns - SAME_WRITE_NS
-        is_usual = may_be_part and not is_older and any(one.key == removed.key for one in earlier)
-        if removed.size <= NOTE_BYTES and save.shrunk_ns and not is_usual:
-            outlived_ns = 0 if is_older else save.shrunk_ns - save.last_ns
-            length_ns = min(PATIENCE_NS, max(REMOVAL_NS, outlived_ns * (2 if may_be_part else 1)))
+        key = removed.key
+        is_usual = key in save.habit.names and (is_named_like_marker(key) or Suffix.TEXT.fits(key))
+        is_part = is_usual or key in facts.ends or removed.size > NOTE_BYTES
+        length_ns = PATIENCE_NS if is_part or not save.shrunk_ns else REMOVAL_NS
         is_final = save.shrunk_ns <= max(facts.accepted_ns, facts.now_ns - length_ns)
         return not (is_final and self._has_paused(save, facts, length_ns))
 

@@ -162,7 +162,7 @@ def _has_lost_weights(hold: _Hold, existing: set[str]) -> bool:
 
 
 def _is_released(hold: _Hold) -> bool:
-    """Judges the only removal of a role, if nothing has followed it. The next save may begin by removing state.json."""
+    """Judges the only removal of a role, if nothing has followed it. The next save may begin by removing `done`."""
     if hold.may_be_state and hold.has_outlasted:
         return False  # the rotation of its save has begun
-    return hold.present_ns < SECOND_NS or (hold.has_enclosed and not hold.may_be_state)
+    return hold.present_ns < SECOND_NS or hold.has_enclosed

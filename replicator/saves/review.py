@@ -142,6 +142,7 @@ class Reviewer:
             declared,
             pruned_saves(series, self._book, now_ns),
             self._warned_of(series) | mixed_saves(series, self._book),
+            {file.key for file in history.removed_small_files() if self._declared.is_end(file.key)},
         )
         if len(series.inos) > THREAD_FILES:
             await run_in_thread(history.judge, facts)

@@ -9,6 +9,7 @@ from fs.checkpoints.completeness import is_final_marker
 from fs.checkpoints.names import is_best
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import SAME_WRITE_NS, Evidence, Save, SaveVerdict, Wholeness
+from fs.policy.rules import is_commit
 from fs.writers.bursts import Burst, EndedBy
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.commit_files import CommitFiles
@@ -53,6 +54,11 @@ class DeclaredSaves:
             if not save.is_complete or verdict.state is Wholeness.WHOLE:
                 verdicts[save] = verdict
         return verdicts
+
+    def is_end(self, key: str) -> bool:
+        """Returns whether a `commit` or a framework makes a file the end of its save."""
+        commit = self._book.grouping.policy.commit_for([key])
+        return is_commit(commit, key) or is_final_marker(key.rpartition("/")[2])
 
     async def _by_record(
         self, series: KeptSeries, save: Save, weights: list[SavedFile]

@@ -34,26 +34,19 @@ REMOVED = {
     "a pid file": f"train.pid=7 {saves(FIXED)} 200s -train.pid",
     "a pid file of a script": f"1:train.pid=7 {saves(FIXED)} 200s 1:-train.pid",
     "a pid file beside one save": f"train.pid=7 {FIXED} 200s -train.pid",
-}
-LIKE_PARTS = {
     "a flag that is set half of the time": saves(f"{FIXED} 1:evaluating=1 9s 1:-evaluating"),
     "a lock named like state": f"lock.json=1 1s {FIXED} 70s -lock.json",
     "a request of a user": f"{saves(FIXED)} 1:STOP=1 1:!0 3s {FIXED} 70s -STOP",
 }
-LEAVES_LATER = pytest.mark.xfail(
-    reason="the next save may have begun with this removal", strict=True, raises=AssertionError
-)
 
 
 @pytest.mark.parametrize("has_cluster", mostly_long((False, True), False))
-@pytest.mark.parametrize(
-    "name", [*REMOVED, *(pytest.param(name, marks=LEAVES_LATER) for name in LIKE_PARTS)]
-)
+@pytest.mark.parametrize("name", REMOVED)
 def test_a_removed_lock_leaves_the_store(name, has_cluster):
     async def story(cluster):
         nodes = [await cluster.add() for _ in range(1 + 2 * has_cluster)]
         job = Story(cluster, *nodes)
-        await job.play(f"{(REMOVED | LIKE_PARTS)[name]} | {70 if 'only' in name else 25}s")
+        await job.play(f"{REMOVED[name]} | {70 if 'only' in name else 25}s")
         assert of_run(stored(cluster)).keys() == of_run(job.wanted).keys() - {
             key for key in job.wanted if key.endswith("/")
         }
