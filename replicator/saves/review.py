@@ -91,7 +91,7 @@ class Reviewer:
             series.wake_early_parts()
         await self._note_outlived(series)
         note_begun_save(self._book, series)
-        note_divided_save(series, self.is_stored)
+        note_divided_save(series, self.is_stored, self._site.writers())
         await self._release_if_unused(series)
         await self._choose_targets(series)
         if self._store is not None:

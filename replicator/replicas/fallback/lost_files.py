@@ -263,7 +263,7 @@ class LostFiles:
     async def _with_writers(self, files: list[File], lost: set[InodeNumber]) -> list[File]:
         """Adds the recorded writes to the files of a directory, and the mates of the lost ones."""
         saved = [file.record for file in files if file.may_be_of_a_save]
-        writers = await read_writers(self._metadata.etcd, saved)
+        writers = await read_writers(self._metadata.etcd, saved, self._locations.arenas())
         mates = await find_mates(writers, [record for record in saved if record.ino in lost])
         for number in mates - {file.record.ino for file in files}:
             await self._catalog.read_path(number)

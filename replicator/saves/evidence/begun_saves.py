@@ -6,10 +6,12 @@ state.json beside old weights may be an edit.
 Invariant: a small file counts only if its writer, or a fork of it, has gone on to the weights.
 """
 
-from collections.abc import Callable, Iterator
+import posixpath
+from collections.abc import Callable, Iterable, Iterator
 
 from fs.checkpoints.habit import opening_files
-from fs.checkpoints.records import SavedFile
+from fs.checkpoints.names import is_staged
+from fs.checkpoints.records import OpenWriter, SavedFile
 from fs.writers.writes import SECOND_NS, Write, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.recovery_rules.comparison import DUE_NS
@@ -17,9 +19,12 @@ from replicator.saves.recovery_rules.jobs import HELPER_NS
 from replicator.saves.recovery_rules.undo import UndoRefusal
 
 
-def note_divided_save(series: KeptSeries, is_stored: Callable[[SavedFile], bool]) -> None:
+def note_divided_save(
+    series: KeptSeries, is_stored: Callable[[SavedFile], bool], writers: Iterable[OpenWriter]
+) -> None:
     """Advances `begun_ns` to the last file that a usual one has followed, if a cut may divide their save."""
-    history = series.history
+    history, homes = series.history, series.record.homes
+    staged = [one for one in writers if is_staged(one.key) and one.key.startswith(homes)]
     for save in history.saves[-2:]:
         since_ns, until_ns = save.first_ns, save.last_ns + DUE_NS
         files = [one for one in history.usual_files(save) if since_ns <= one.mtime_ns <= until_ns]
@@ -28,6 +33,9 @@ def note_divided_save(series: KeptSeries, is_stored: Callable[[SavedFile], bool]
             history.name_of(one.key) for one in save.listing.writing if one.key not in save.written
         )
         is_writing = before is not None and not before.names.keys().isdisjoint(opened)
+        if staged and save is history.saves[-1]:  # optim.tmp follows model.pt
+            stems = {posixpath.splitext(name)[0] for name in history.missing_names(save)}
+            is_writing |= any(history.name_of(one.key).startswith(tuple(stems)) for one in staged)
         times_ns = sorted({file.mtime_ns for file in files})[: None if is_writing else -1]
         if not times_ns or times_ns[-1] <= series.begun_ns:
             continue

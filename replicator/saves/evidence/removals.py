@@ -28,7 +28,8 @@ def was_removed(series: KeptSeries, book: SeriesBook, names: Names, *, is_used: 
             and _has_started_over(series, checkpoint, book, names)
             for checkpoint in kept
         )
-    weights = next(filter(None, (save.data() for save in reversed(series.history.saves))), [])
+    saves = sorted(series.history.saves, key=lambda save: -save.saved_ns)
+    weights = next(filter(None, map(Save.data, saves)), [])
     return _is_by_user(weights, series, book, names.now_ns())
 
 

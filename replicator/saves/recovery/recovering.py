@@ -226,6 +226,8 @@ class Recoverer:
             if not decision.is_doubt:
                 return UndoRefusal(decision.reason, is_harmless=True)
             command = self._rollback_before(series, _began_ns(decision.save))
+            if series.record.is_fixed and all(one.is_complete for one in series.history.saves[-1:]):
+                command = ""  # rank_0/ looks whole by itself, so it cannot be rolled back
             way_back = command and f"; if it is unfinished, run {command} at the top of the mount"
             return UndoRefusal(decision.reason + way_back)
         if awaited := decision.job.awaited:

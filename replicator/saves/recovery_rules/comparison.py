@@ -252,9 +252,26 @@ class ComparedSave:
 
     def is_finished_work(self, file: Write) -> bool:
         """Returns whether a file is shard_4.bin or preds_5.npz, so that the files before it stay without it."""
-        is_output = file.is_data and self.is_output(file.key)
+        is_output = file.is_data and (self.is_output(file.key) or self._is_new_data(file))
         is_shard = self.is_data and self.save.is_committed is None
-        return is_shard or (is_output and self.save.is_committed is not False)
+        return (
+            is_shard or (is_output and self.save.is_committed is not False) or self.has_only_outputs
+        )
+
+    def _is_new_data(self, file: Write) -> bool:
+        """Returns True for out_5.bin of a job that saves other weights."""
+        is_own = self.facts.group_of(file.key) or file.role in self._read_roles
+        if is_own or file.replaced_ns is not None or not is_named_like_data(file.key):
+            return False
+        weights = (one for save in self.job.saves for one in save.large)
+        return not all(is_named_like_data(one.key) for one in weights)
+
+    @property
+    def has_only_outputs(self) -> bool:
+        """Whether all its files are such outputs, so that no save has begun."""
+        return bool(self.save.writes) and all(
+            one.is_data and self._is_new_data(one) for one in self.save.writes
+        )
 
     def is_beside(self, file: Write) -> bool:
         """Returns whether the save needs no such file: a result, best.pt, or an export after meta.json."""

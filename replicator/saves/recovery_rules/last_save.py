@@ -68,7 +68,7 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             other = _decide(case)
             decision = other if other.writes else decision
     # A torn ema.pt shows the next job that model.pt lacks its optim.pt.
-    is_sign = decision.is_doubt and any(one.replaced_ns is not None for one in last.save.large)
+    is_sign = decision.is_doubt and any(not one.is_open for one in last.save.large)
     return decision if decision.writes or is_sign else _by_torn_new_name(last) or decision
 
 
@@ -194,6 +194,8 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     if case.is_beside(file):
         if not is_lost and case.job.is_best(file.key):
             return [write for write in save.writes if case.job.is_best(write.key)]
+        if file.replaced_ns is not None and not (file.is_data or is_result(file.key)):
+            return []  # the old state.json would load beside the new weights
         # A lost shard_4.bin stays and gives EIO, because nobody would miss it.
         return [] if is_lost and case.is_finished_work(file) else [file]
     if is_lost and _is_first_attempt(case):

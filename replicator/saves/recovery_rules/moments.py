@@ -13,7 +13,7 @@ Invariants:
 import itertools
 import posixpath
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from fs.checkpoints.kinds import WEIGHTS, kind_of
@@ -54,6 +54,8 @@ class Moment:
         if not self._is_alone:
             self._leave_outputs()
             self._place_small_files()
+            if not self.undone:
+                raise NoMoment("its changes may belong to the save before")
             self._add_later_changes()
 
     @property
@@ -112,11 +114,22 @@ class Moment:
     def _place_small_files(self) -> None:
         """Finds out whether each version of state.json has ended the save before, or has begun the broken one."""
         undone, saves = set(self.undone), self._job.saves
+        counts = Counter(role for save in saves for role in save.kind)
+
+        def is_usual(write: Write) -> bool:
+            """Returns False for an export, and for the outputs beside the saves."""
+            is_own = write.role in self._decision.save.kind
+            is_output = write.replaced_ns is None and is_named_like_data(write.key)
+            is_saved = write.role == role_in_job(self._decision.key) or not is_output
+            return self._is_weights(write) and is_saved and (is_own or counts[write.role] > 1)
+
+        earlier = (
+            [one for one in save.large if is_usual(one) and one not in undone] for save in saves
+        )
         spans = [
             (min(one.began_ns for one in weights), max(one.ended_ns for one in weights))
-            for save in saves
-            if (weights := [one for one in save.large if self._is_weights(one) and one not in undone])
-        ]  # fmt: skip
+            for weights in filter(None, earlier)
+        ]
         versions = defaultdict(list)
         for write in self._changes:
             if write.kind is Kind.FILE and write.role not in self._decision.save.large_roles:
@@ -136,7 +149,7 @@ class Moment:
             is_known = is_tracker(key) and self._group_of(self._decision.key)
             if not (last or is_known) and any(between[-2:]) and self._is_overtaken(own[-1]):
                 raise NoMoment(f"{key} may have ended the save before, and would be undone too")
-            if key in self._chatty or not last or last[-1].replaced_ns is None:
+            if key in self._chatty or not last or last[-1].replaced_ns is None or last[-1].is_open:
                 continue
             if declared.issuperset(last) or self._group_of(key) or self._is_by_product(last[0]):
                 continue
@@ -215,7 +228,8 @@ class Moment:
 
         if self._is_alone:
             return
-        at_ns = min([self.at_ns, *(self._deleted_ns(file) or self.at_ns for file in returning)])
+        times_ns = (self._deleted_ns(one, one.mtime_ns, self.undone) for one in returning)
+        at_ns = min([self.at_ns, *filter(None, times_ns)])
         for write in filter(stays, self._since(at_ns)):
             # `done` may tell the next job that the lost file is final. Nothing can depend on a torn one.
             is_end = self._decision.is_loss and (not write.size or is_named_like_marker(write.key))
@@ -227,25 +241,30 @@ class Moment:
             if ended_ns >= at_ns and not is_broken and (ahead := next(filter(stays, files), None)):
                 raise Ahead(ahead.key)
 
-    def _deleted_ns(self, file: SavedFile) -> int:
+    def check_skipped(self, save: Burst) -> None:
+        """Examines the last save before the broken one, if a plan goes back further."""
+        for write in save.large:
+            self._deleted_ns(write, write.ended_ns, self._decision.writes)
+
+    def _deleted_ns(self, file: SavedFile | Write, saved_ns: int, undone: Iterable[Write]) -> int:
         """Returns when the weights of a returning save were deleted, if that has begun the broken one; else 0."""
         job = self._job
         writes = [write for one in (*job.writers, *job.neighbours) for write in one.writes]
         deletion = next((w for w in writes if w.kind is Kind.DELETE and w.ino == file.ino), None)
         if deletion is None or not file.is_data or job.is_best(file.key):
             return 0
-        added = [one for one in self.undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
+        added = [one for one in undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
         later = (one for one in writes if one.is_data and one.began_ns > deletion.began_ns)
         times_ns = [one.began_ns for one in (*added, *later) if not self._is_by_product(one)]
         gap_ns = min(times_ns, default=job.first_end.ended_ns) - deletion.began_ns
         if gap_ns <= 0:
             return 0  # the job has rotated it after its successor
-        age_ns, old = deletion.began_ns - file.mtime_ns, self._group_of(file.key)
+        age_ns, old = deletion.began_ns - saved_ns, self._group_of(file.key)
         new = [one for write in added if (one := self._group_of(write.key))]
         steps = [one.numbers for one in new if old and one.series == old.series]
         if old and steps:
             # A sweep deletes step_900.pt of one trial, and the next begins with step_100.pt.
-            is_successor = max(steps) >= old.numbers
+            is_successor = max(steps) > old.numbers
         elif _deletes_first(job.saves, deletion):
             is_successor = bool(times_ns) or gap_ns < DUE_NS
         else:

@@ -9,6 +9,7 @@ Invariants:
 - A process that has saved again since the death is another job.
 """
 
+import itertools
 import posixpath
 from collections.abc import Iterable, Sequence
 
@@ -87,10 +88,17 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
             beside.setdefault(nearest, []).append(write)
     paired = {write for writes in beside.values() for write in writes}
     strays = [one for one in telling if one not in paired and one.began_ns > own[0].began_ns]
-    met = sum(not set(writes).isdisjoint(telling) for writes in beside.values())
+    lags_ns = [
+        min(times_ns) - one.began_ns
+        for one, writes in beside.items()
+        if (times_ns := [write.began_ns for write in writes if write in telling])
+    ]
     has_resumed = any(one.replaced_ns for one in telling) or bool(other.reads and job.resumed_from)
-    is_usual = 2 * met > len(own) and (met > 1 or has_resumed)
+    is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or has_resumed)
     is_usual &= 2 * len(strays) < len(paired.intersection(telling))
+    # Jobs with paces of their own meet at times, but drift.
+    drifts_ns = (abs(new - old) for old, new in itertools.pairwise(lags_ns))
+    is_usual &= min(drifts_ns, default=0) <= max(SECOND_NS, margin_ns / 3)
     # A process that has saved again since did not depend on the job.
     until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)
     has_gone_on = any(one.began_ns > until_ns and not one.is_open for one in strays)
@@ -105,7 +113,7 @@ def saving_together(
     if len(saves) < 2:
         return []
     pause_ns = saves[-1].began_ns - saves[-2].ended_ns
-    margin_ns, since_ns = min(DUE_NS, LAG_SHARE * pause_ns), saves[-2].ended_ns
+    margin_ns, since_ns = min(DUE_NS, pause_ns / 2), saves[-2].ended_ns
 
     def weights_of(writer: Writer) -> list[Write]:
         return [one for one in writer.writes if one.is_data and one.ended_ns > saves[0].began_ns]
@@ -121,7 +129,7 @@ def saving_together(
     for write in sorted(busy, key=lambda one: one.began_ns):
         longest_ns = max(longest_ns, min(write.began_ns, saves[-1].began_ns) - since_ns)
         since_ns = max(since_ns, write.ended_ns)
-    return found if longest_ns > pause_ns / 2 else []
+    return found if longest_ns > pause_ns / 3 else []
 
 
 def _distance_ns(save: Burst, write: Write) -> int:

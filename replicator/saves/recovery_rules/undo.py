@@ -145,7 +145,9 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
             return UndoRefusal(str(obstacle), key=key, is_final=True)
         except _Impossible as obstacle:
             obstacles.append(str(obstacle))
-    return UndoRefusal(obstacles[0])
+    # A plan by names would leave the files of a driver or a partner ahead.
+    small = {one.writer for one in decision.writes} - {one.writer for one in whole.large}
+    return UndoRefusal(obstacles[0], is_final=bool(whole.large and small))
 
 
 def _finished_part(save: Burst, decision: Decision, scene: Scene) -> Burst | None:
@@ -231,6 +233,8 @@ class _Undo:
         writes = [*(write for save in skipped for write in save.writes), *decision.writes]
         self._moment = Moment(decision, writes, scene.group_of)
         self._writes = self._moment.undone
+        for save in skipped[-1:]:
+            self._moment.check_skipped(save)
         self._is_loss = decision.is_loss or any(
             scene.is_lost(scene.now[key])
             for save in skipped
@@ -262,7 +266,7 @@ class _Undo:
             versions = (*filter(None, [scene.now.get(key)]), *self._versions.get(key, ()))
             self._needed[key] = next(filter(last.has_made, versions), None)
         for key, first in self._moment.needed.items():
-            self._needed[key] = self._replaced_by(first)
+            self._needed[key] = self._replaced_by(first) or self._needed.get(key)
         self._staying = {*scene.outputs, *self._whole_by_products()}
         for key in self._staying:
             self._needed.pop(key, None)

@@ -49,7 +49,7 @@ def judge_save(case: ComparedSave) -> SaveVerdict:
         return SaveVerdict(
             Wholeness.WHOLE, f"the save has its {end}", lack, evidence=Evidence.DECLARED
         )
-    if case.has_precedent and not case.is_conversion:
+    if case.has_precedent and not (case.is_conversion or case.has_only_outputs):
         if save.ended_by is EndedBy.COMMIT:
             # model.pt is new, and meta.json is not.
             return _unfinished(case, case.end, case.end)

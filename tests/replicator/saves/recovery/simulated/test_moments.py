@@ -153,7 +153,10 @@ def test_no_actor_is_ahead_of_its_lost_critic(kind, hang_s):
         if kind is Launched:
             assert tree == job.wanted
             return
-        assert (tree["run/zb/latest"], tree["run/zb/step_4/w.pt"]) in [(b"step_4", None), (None, None)]
+        assert (tree["run/zb/latest"], tree["run/zb/step_4/w.pt"]) in [
+            (b"step_4", None),
+            (None, None),
+        ]
         assert "rollback run/zb/step_3" in warnings and "rollback run/qa/step_3" in warnings
 
     run(story, has_store=True)
