@@ -24,7 +24,7 @@ from fs.checkpoints.lacks import missing_roles
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
 from fs.checkpoints.names import has_temporary, is_staged, recognise
 from fs.checkpoints.pointers import is_index
-from fs.checkpoints.vocabulary import is_optimizer, is_result, is_tracker
+from fs.checkpoints.vocabulary import is_named_like_marker, is_optimizer, is_result, is_tracker
 from fs.writers.bursts import Burst, EndedBy, name_shape
 from fs.writers.writes import (
     NODE_LOST,
@@ -266,6 +266,23 @@ class ComparedSave:
         weights = (one for save in self.job.saves for one in save.large)
         return not all(is_named_like_data(one.key) for one in weights)
 
+    def may_be_output(self, file: Write) -> bool:
+        """Returns True for table_5.json after weights that are not numbered like it."""
+        group_of, key = self.facts.group_of, file.key
+        is_part = (
+            is_named_like_state(key) or is_named_like_marker(key) or file.role in self._read_roles
+        )
+        is_new = (
+            file.replaced_ns is None and "#" in posixpath.basename(file.role) and not group_of(key)
+        )
+        if is_part or not is_new or self.save.is_committed is False:
+            return False
+        others = [one for one in self.save.large if one.role != file.role]
+        return bool(others) and all(
+            one.ended_ns <= file.began_ns and (one.replaced_ns is not None or group_of(one.key))
+            for one in others
+        )
+
     @property
     def has_only_outputs(self) -> bool:
         """Whether all its files are such outputs, so that no save has begun."""
@@ -276,7 +293,11 @@ class ComparedSave:
     def is_beside(self, file: Write) -> bool:
         """Returns whether the save needs no such file: a result, best.pt, or an export after meta.json."""
         save = self.save
-        if self.is_finished_work(file) or file.role in save.after_commit:
+        if (
+            self.is_finished_work(file)
+            or file.role in save.after_commit
+            or self.may_be_output(file)
+        ):
             return True
         if file in self.facts.lost or not self.job.is_best(file.key) or not self.precedents:
             return False

@@ -194,6 +194,8 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     if case.is_beside(file):
         if not is_lost and case.job.is_best(file.key):
             return [write for write in save.writes if case.job.is_best(write.key)]
+        if case.may_be_output(file) and not (case.is_finished_work(file) or is_result(file.key)):
+            return []  # it may as well be a part, without which the older one would load
         if file.replaced_ns is not None and not (file.is_data or is_result(file.key)):
             return []  # the old state.json would load beside the new weights
         # A lost shard_4.bin stays and gives EIO, because nobody would miss it.

@@ -92,7 +92,7 @@ class Moment:
             return self._is_state(write) or is_named_like_marker(write.key)
 
         parts = list(filter(is_of_save, files))
-        if decision.is_first or not any(map(self._is_weights, parts)):
+        if decision.is_first or not parts:
             return
         # v5/a.bin goes with v5/model.pt, and foo_5.ubj with bar_5.ubj.
         made = {one.key for one in self.undone if one.kind is Kind.DIRECTORY}
@@ -250,7 +250,10 @@ class Moment:
         """Returns when the weights of a returning save were deleted, if that has begun the broken one; else 0."""
         job = self._job
         writes = [write for one in (*job.writers, *job.neighbours) for write in one.writes]
-        deletion = next((w for w in writes if w.kind is Kind.DELETE and w.ino == file.ino), None)
+        removals = (one for one in writes if one.kind is Kind.DELETE and one.began_ns >= saved_ns)
+        deletion = next(
+            (one for one in removals if one.ino == file.ino or one.key == file.key), None
+        )
         if deletion is None or not file.is_data or job.is_best(file.key):
             return 0
         added = [one for one in undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
@@ -259,6 +262,10 @@ class Moment:
         gap_ns = min(times_ns, default=job.first_end.ended_ns) - deletion.began_ns
         if gap_ns <= 0:
             return 0  # the job has rotated it after its successor
+        versions_ns = (
+            one.ended_ns for one in self._changes if one.ino == deletion.ino and one.is_data
+        )
+        saved_ns = max([saved_ns, *(ns for ns in versions_ns if ns <= deletion.began_ns)])
         age_ns, old = deletion.began_ns - saved_ns, self._group_of(file.key)
         new = [one for write in added if (one := self._group_of(write.key))]
         steps = [one.numbers for one in new if old and one.series == old.series]

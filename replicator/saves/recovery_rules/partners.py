@@ -65,7 +65,7 @@ def with_partners(
 
 def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
     """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own."""
-    own = [one for one in job.saves if one is save or one.kind & save.kind]
+    own = [one for one in job.saves if not save.kind or one.kind & save.kind]
     own = [one for one in own if one.ended_ns > other.born_ns]
     is_known = any(other.id == one.id for one in (*job.writers, *job.helpers))
     if is_known or not (own and other.writes) or other.active_ns < own[0].began_ns - HELPER_NS:
@@ -130,6 +130,24 @@ def saving_together(
         longest_ns = max(longest_ns, min(write.began_ns, saves[-1].began_ns) - since_ns)
         since_ns = max(since_ns, write.ended_ns)
     return found if longest_ns > pause_ns / 3 else []
+
+
+def lag_of_follower_ns(first: Writer, others: Iterable[Writer], group_of: GroupOf) -> int:
+    """Returns how long after the last save but one of a process another has saved, if it has not saved since."""
+    saves = [save for save in saves_of(first.writes, group_of) if save.large][-2:]
+    lags_ns = [0]
+    for other in others if len(saves) == 2 else ():
+        old, new = saves
+        weights = [one for one in other.writes if one.is_data and one.ended_ns > old.began_ns]
+        is_reader = not old.files.keys().isdisjoint(other.loaded)
+        if (
+            weights
+            and not (is_reader or weights[0].is_by_product)
+            and weights[-1].ended_ns < new.began_ns
+        ):
+            lag_ns = max(1, weights[0].began_ns - old.ended_ns)
+            lags_ns += [lag_ns] * (lag_ns < min(DUE_NS, (new.began_ns - old.ended_ns) / 2))
+    return max(lags_ns)
 
 
 def _distance_ns(save: Burst, write: Write) -> int:

@@ -20,6 +20,7 @@ from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import is_commit
 from fs.writers.writes import Writer, role_in_job
 from replicator.saves.book import KeptSeries
+from replicator.saves.recovery_rules.partners import lag_of_follower_ns
 from replicator.writeback.context import TransferContext
 from replicator.writeback.planning.differences import Difference, Differences
 from replicator.writeback.planning.scheduler import REMOVAL_NS
@@ -136,9 +137,24 @@ class SaveSigns:
         if any(one.recovered_s > changed_s - MIN_PAUSE_S for one in self.series):
             return -math.inf
         until_s = -math.inf if self._is_committed() else max(self._lacks(), default=-math.inf)
+        if self._is_running and not is_hurried and (lag_ns := self._lag_of_partner_ns()):
+            until_s = max(until_s, self._rhythm.weights_s + 2 * lag_ns / 1e9 + MIN_PAUSE_S)
         if self._authors and not self._is_running:
             until_s = -math.inf if is_hurried else min(until_s, changed_s + SCRIPT_S)
         return max(until_s, changed_s + DEATH_S) if self.has_deaths else until_s
+
+    def _lag_of_partner_ns(self) -> int:
+        """Returns how late a critic has begun after the save before, if it has not followed this one yet; else 0."""
+        author, unit_of = self._authors[0], self._differences.unit_of
+        if not self.declared_saves() or self._is_committed():
+            return 0  # the rhythm counts the files of other saves
+        others = (
+            one
+            for one in self._book.writers.of_user(author.uid)
+            if one.writes and not one.ended_ns and one not in self._authors
+        )
+        beside = [one for one in others if unit_of(one.writes[-1].key) == self.unit]
+        return lag_of_follower_ns(author, beside, self._book.group_of) if beside else 0
 
     def _awaits_rank(self) -> bool:
         """Returns whether a declared save lacks a rank, while its job runs or a recovery may still undo it."""

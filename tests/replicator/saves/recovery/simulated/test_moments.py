@@ -1,4 +1,4 @@
-"""A recovery leaves the files as if the whole job had died a little earlier, or changes nothing. On the virtual clock."""
+"""A recovery leaves the files as if the whole job had died a little earlier, or changes nothing."""
 
 import re
 
@@ -84,7 +84,7 @@ STAY = {
     "trials of one save": f"{saves('last.pt 1s -last.pt')} last.pt... !kill",
     "a removed output": f"{saves('model.pt')} !0 9s 1:-model.pt 2:^1 2s 2:model.pt... 2:!kill 1:!1",
     "a result after the first file": f"{saves(PAIR)} model.pt out_1.bin optim.pt... !kill",
-    "weights or a result": f"{saves('qx_#.h5 last.pt')} qx_4.h5 last.pt... !kill",
+    "weights or a result": f"{saves('qz_#.h5 last.pt')} qz_4.h5 last.pt... !kill",
     "a state in the middle of the pause": f"s.json {saves('a.pt 5s s.json', pause_s=5)} a.pt... !kill",
     "two processes in step": f"{saves('x/a.pt 1:y/b.pt')} x/a.pt 1:y/b.pt... !kill 1:!kill",
     "two seeds in step": f"{saves('seed_0/a.pt 1:seed_1/a.pt')} seed_0/a.pt 1:seed_1/a.pt... !kill 1:!kill",
@@ -113,7 +113,8 @@ def test_a_final_model_stays_and_can_be_rolled_back(words, command, after_s):
         assert await tree_of(node) == final and (await status_of(node, "run")).problems
         assert f"`ckptfs rollback run/{command}`" in str(keeper_warnings(node.parts, "run"))
         node.power_off()
-        assert await tree_of(node := await cluster.add()) == final
+        node = await cluster.add()
+        assert await tree_of(node) == final
         if words == PAIR:
             await node.ask("bring_back", "run/model.pt")
             assert await tree_of(node) == job.wanted
@@ -193,13 +194,14 @@ def test_the_store_loses_what_a_job_has_deleted_on_purpose(name):
     run(story, **ALONE)
 
 
-@pytest.mark.parametrize("critic", ["ppo_critic", "zq"])
-def test_top_directories_in_step_reach_the_store_together(critic):
+@pytest.mark.parametrize(("critic", "lag_s"), [("ppo_critic", 0), ("zq", 2)])
+def test_top_directories_in_step_reach_the_store_together(critic, lag_s):
     async def story(cluster):
         job = Story(cluster, await cluster.add())
         actor, other = job._process(0), job._process(1)
         for step in (1, 2, 3, 4):
             for process, top in (actor, "ppo"), (other, critic):
+                await cluster.sleep(lag_s)
                 fh = await process.begin(f"{top}/step_{step}/model.pt", bytes([step]) * 140_000)
                 await cluster.sleep(10 if (step, top) == (4, critic) else 0.5)
                 if (step, top) == (4, critic):
