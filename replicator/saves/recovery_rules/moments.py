@@ -92,7 +92,8 @@ class Moment:
             return self._is_state(write) or is_named_like_marker(write.key)
 
         parts = list(filter(is_of_save, files))
-        if decision.is_first or not parts:
+        weights = (one for save in self._job.saves for one in save.large)
+        if decision.is_first or not (parts or any(map(is_of_save, weights))):
             return
         # v5/a.bin goes with v5/model.pt, and foo_5.ubj with bar_5.ubj.
         made = {one.key for one in self.undone if one.kind is Kind.DIRECTORY}
@@ -105,7 +106,7 @@ class Moment:
             is_output = (
                 is_named_like_data(write.key) or kind_of(write.key, write.size) is not WEIGHTS
             )
-            if not is_output and _likeness(write.key) in alike:
+            if not is_output and (not parts or _likeness(write.key) in alike):
                 continue
             if not is_output and decision.save.is_committed is None:
                 raise NoMoment(f"{write.key} may be a finished result, or a part of that save")
@@ -137,7 +138,9 @@ class Moment:
         first_ns = min((one.began_ns for one in filter(self._is_weights, undone)), default=0)
         spans = [*sorted(span for span in spans if span[0] < first_ns), (first_ns, first_ns)]
         reads_ns = (read.ended_ns for writer in self._job.writers for read in writer.reads)
-        start_ns = max(reads_ns, default=self._job.first_end.born_ns)
+        saved_ns = (one.ended_ns for one in self._changes if self._is_weights(one))
+        earlier_ns = (at_ns for at_ns in (*reads_ns, *saved_ns) if at_ns < first_ns)
+        start_ns = max(earlier_ns, default=self._job.first_end.born_ns)
         pauses = [(old[1], new[0]) for old, new in itertools.pairwise(spans)]
         pauses = pauses or [(start_ns, first_ns)]
         declared = {one for save in saves if save.is_committed is not None for one in save.writes}
@@ -146,7 +149,7 @@ class Moment:
             if max(map(len, between)) > CHATTY:
                 self._chatty.add(key)
             last = between[-1]
-            is_known = is_tracker(key) and self._group_of(self._decision.key)
+            is_known = is_tracker(key) and any(self._group_of(one.key) for one in undone)
             if not (last or is_known) and any(between[-2:]) and self._is_overtaken(own[-1]):
                 raise NoMoment(f"{key} may have ended the save before, and would be undone too")
             if key in self._chatty or not last or last[-1].replaced_ns is None or last[-1].is_open:
@@ -257,6 +260,12 @@ class Moment:
         if deletion is None or not file.is_data or job.is_best(file.key):
             return 0
         added = [one for one in undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
+        # A state.json before the deletion does not show that the next save had begun.
+        added = [
+            one
+            for one in added
+            if one.is_data or one.kind is Kind.DIRECTORY or one.began_ns > deletion.began_ns
+        ]
         later = (one for one in writes if one.is_data and one.began_ns > deletion.began_ns)
         times_ns = [one.began_ns for one in (*added, *later) if not self._is_by_product(one)]
         gap_ns = min(times_ns, default=job.first_end.ended_ns) - deletion.began_ns

@@ -273,11 +273,9 @@ def _beside_siblings(decision: Decision, now_ns: int) -> Decision:
     for file in files:
         is_new = file.ended_ns > (torn.began_ns + (torn.replaced_ns or 0)) // 2
         if is_new and _was_beside(torn, file, file.replaced_ns or 0):
-            writing = (one for one in siblings if one.id == file.writer and not one.ended_ns)
-            job = job._replace(awaited=[*job.awaited, *writing])
-            return decision._replace(
-                job=job, unproven=[*decision.unproven, (torn.ended_ns, [file])]
-            )
+            reason = f"{decision.reason}, but another process has written {file.key}"
+            reason += ", which must go back too if both are one save"
+            return decision._replace(writes=(), reason=reason, is_doubt=True)
     may_follow = any(_was_beside(torn, file, file.ended_ns) for file in files)
     if may_follow and now_ns < child.ended_ns + PARTNER_NS:
         # The script may go on to optim.pt.

@@ -65,7 +65,6 @@ UNPROVEN = {
     "an early directory": ("even", 74, 13),
     "an epoch inside a save": ("two-kinds", 1148, 35),
 }
-LOCK_LIKE_STATE = "locked", 31, 17
 # One kill for each fault that the recovery still has.
 KNOWN_FAULTS = {
     "a torn output takes a whole save along": ("outputs", 0, 19),
@@ -112,7 +111,7 @@ def test_no_recovery_is_worse_than_none(kind):
         # Without a declaration, a job may fail to resume, as in a bare directory.
         faults = [fault for fault in kill.faults if fault != NO_RESUME]
         faults += [STUCK] * (kill.is_declared and NO_RESUME in kill.faults)
-        if faults and (kind, kill.seed, kill.done) != LOCK_LIKE_STATE:
+        if faults:
             counts.update(faults)
             faulty.append(kill)
     assert counts <= Counter(MOST_FAULTS.get(kind, {})), faulty
@@ -145,14 +144,8 @@ def test_a_known_fault_has_ended(name):
     assert set(job.faults(done)) <= (set() if job.is_declared else {NO_RESUME})
 
 
-@pytest.mark.xfail(
-    reason="after one save, nothing tells it from a state file that the next save removes first",
-    strict=True,
-    raises=AssertionError,
-)
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():
-    kind, seed, done = LOCK_LIKE_STATE
-    assert not KilledJob(kind, seed).faults(done)
+    assert not KilledJob("locked", 31).faults(17)
 
 
 @pytest.mark.parametrize("kind", ["even", "uneven", "two-kinds", "sweep", "best", "rewritten"])

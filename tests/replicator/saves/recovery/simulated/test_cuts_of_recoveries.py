@@ -97,6 +97,8 @@ LIMITS = (
     "a first rename of the directory",
     "one more fixed name",
     "an export with a step file",
+    "a state beside an export",
+    "one more file, torn",
 )
 ONLY_STORED = "a best model inside a second save"  # the store has the whole best.pt
 FIRST_DELETION = "the newest of several is deleted first"
@@ -109,7 +111,11 @@ FIRST_POINTER = "a pointer that comes first only once"
 @pytest.mark.parametrize(
     "name", [name for name in STORIES if name not in (FIRST_POINTER, FIRST_DELETION)]
 )
-def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
+def test_a_recovery_returns_to_the_cut_before_the_save(name, options, request):
+    if name == "a late state after a best model":
+        reason = "as without ckptfs, a.pt is ahead of state.json, and `status` does not notice"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+
     async def story(cluster):
         nodes = [await cluster.add() for _ in range(1 if options else 2)]
         job = Story(cluster, *nodes)

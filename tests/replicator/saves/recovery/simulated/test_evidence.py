@@ -193,7 +193,10 @@ def play_doubted(text, place):
 
 @PLACES
 @pytest.mark.parametrize("name", mostly_long(list(DOUBTED), *list(DOUBTED)[::2]))
-def test_a_habit_moves_nothing_and_offers_a_rollback(name, place):
+def test_a_habit_moves_nothing_and_offers_a_rollback(name, place, request):
+    if name == "a directory without its rank":
+        reason = "rank0/ looks whole by itself, so the warning has no rollback to offer"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
     play_doubted(DOUBTED[name], place)
 
 

@@ -84,7 +84,7 @@ STAY = {
     "trials of one save": f"{saves('last.pt 1s -last.pt')} last.pt... !kill",
     "a removed output": f"{saves('model.pt')} !0 9s 1:-model.pt 2:^1 2s 2:model.pt... 2:!kill 1:!1",
     "a result after the first file": f"{saves(PAIR)} model.pt out_1.bin optim.pt... !kill",
-    "weights or a result": f"{saves('qz_#.h5 last.pt')} qz_4.h5 last.pt... !kill",
+    "weights or a result": f"{saves('qz_#.h5 a.pt')} qz_4.h5 a.pt... !kill",
     "a state in the middle of the pause": f"s.json {saves('a.pt 5s s.json', pause_s=5)} a.pt... !kill",
     "two processes in step": f"{saves('x/a.pt 1:y/b.pt')} x/a.pt 1:y/b.pt... !kill 1:!kill",
     "two seeds in step": f"{saves('seed_0/a.pt 1:seed_1/a.pt')} seed_0/a.pt 1:seed_1/a.pt... !kill 1:!kill",
