@@ -261,10 +261,10 @@ class ComparedSave:
     def _is_new_data(self, file: Write) -> bool:
         """Returns True for out_5.bin of a job that saves other weights."""
         is_own = self.facts.group_of(file.key) or file.role in self._read_roles
-        if is_own or file.replaced_ns is not None or not is_named_like_data(file.key):
+        if is_own or file.replaced_ns is not None or not is_named_like_output(file.key):
             return False
         weights = (one for save in self.job.saves for one in save.large)
-        return not all(is_named_like_data(one.key) for one in weights)
+        return not all(is_named_like_output(one.key) for one in weights)
 
     def may_be_output(self, file: Write) -> bool:
         """Returns True for table_5.json after weights that are not numbered like it."""
@@ -608,6 +608,13 @@ class ComparedSave:
             if old and new and new.series == old.series and old.label in key:
                 return key.replace(old.label, new.label)
         return f"a file like {key}" if _NUMBER.search(key) else key
+
+
+def is_named_like_output(key: str) -> bool:
+    """Returns True for checkpoints/out_5.bin, but not for step_5/shard_0.bin or last/shard_0.bin."""
+    directory, name = posixpath.split(key)
+    is_of_run = not (_NUMBER.search(posixpath.basename(directory)) or is_tracker(directory))
+    return is_named_like_data(name if is_of_run else key)
 
 
 def _sizes_of(save: Burst) -> dict[str, int]:

@@ -22,7 +22,7 @@ from fs.checkpoints.records import SavedFile
 from fs.checkpoints.vocabulary import is_named_like_marker, is_tracker
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
-from replicator.saves.recovery_rules.comparison import DUE_NS
+from replicator.saves.recovery_rules.comparison import DUE_NS, is_named_like_output
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
 
@@ -104,7 +104,7 @@ class Moment:
             if write.key.startswith(tuple(homes)) or self._is_by_product(write):
                 continue
             is_output = (
-                is_named_like_data(write.key) or kind_of(write.key, write.size) is not WEIGHTS
+                is_named_like_output(write.key) or kind_of(write.key, write.size) is not WEIGHTS
             )
             if not is_output and (not parts or _likeness(write.key) in alike):
                 continue
@@ -117,15 +117,16 @@ class Moment:
         undone, saves = set(self.undone), self._job.saves
         counts = Counter(role for save in saves for role in save.kind)
 
-        def is_usual(write: Write) -> bool:
+        def is_usual(write: Write, save: Burst) -> bool:
             """Returns False for an export, and for the outputs beside the saves."""
-            is_own = write.role in self._decision.save.kind
-            is_output = write.replaced_ns is None and is_named_like_data(write.key)
+            is_own = write.role in self._decision.save.kind or bool(save.ending)
+            is_output = write.replaced_ns is None and is_named_like_output(write.key)
             is_saved = write.role == role_in_job(self._decision.key) or not is_output
             return self._is_weights(write) and is_saved and (is_own or counts[write.role] > 1)
 
         earlier = (
-            [one for one in save.large if is_usual(one) and one not in undone] for save in saves
+            [one for one in save.large if is_usual(one, save) and one not in undone]
+            for save in saves
         )
         spans = [
             (min(one.began_ns for one in weights), max(one.ended_ns for one in weights))
@@ -337,13 +338,16 @@ def _count_opening(
 
 
 def _deletes_first(saves: list[Burst], deletion: Write) -> bool:
-    """Returns whether an earlier save has begun with such a deletion too."""
-    return any(
-        write.kind is Kind.DELETE
-        and write.role == deletion.role
-        and write.began_ns < save.large[0].began_ns < deletion.began_ns
-        for save in saves
-        for write in (save.writes if save.large else ())
+    """Returns whether the save before has begun with such a deletion too."""
+    before = (
+        one for one in reversed(saves) if one.large and one.large[0].began_ns < deletion.began_ns
+    )
+    save = next((one for one in before if deletion.role in one.kind), None)
+    return save is not None and any(
+        one.kind is Kind.DELETE
+        and one.role == deletion.role
+        and one.began_ns < save.large[0].began_ns
+        for one in save.writes
     )
 
 

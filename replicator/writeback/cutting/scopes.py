@@ -98,7 +98,7 @@ class Scopes:
         author = next((one for one in authors if _last_weights(one)), None)
         if author is None:
             return []
-        own, others = [], []
+        own, others = list[Writer](), list[Writer]()
         for writer in book.writers.of_user(author.uid):
             if (last := _last_weights(writer)) is not None and not writer.ended_ns:
                 (own if unit_of(last.key) == unit else others).append(writer)

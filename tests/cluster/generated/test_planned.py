@@ -12,8 +12,6 @@ from tests.cluster.generated.faults import (
     MISNAMED,
     NO_RESUME,
     OUTPUT_LOST,
-    SAVE_LOST,
-    SIBLING_STUCK,
     faults_of,
 )
 from tests.cluster.generated.kills import KINDS, KilledJob, KilledWorkload, kills
@@ -36,7 +34,11 @@ RARE_KILLS = {
     "a deleted first save of two series": (390, 36),
     "deleted deltas": (292, 94),
 }
-UNKNOWN_NAMES = "only the state, and a temporary file", "a deleted first save with a pause"
+UNKNOWN_NAMES = (
+    "an unknown temporary name",
+    "only the state, and a temporary file",
+    "a deleted first save with a pause",
+)
 
 
 # Each of these was worse after its recovery than without ckptfs.
@@ -65,18 +67,20 @@ UNPROVEN = {
     "an early directory": ("even", 74, 13),
     "an epoch inside a save": ("two-kinds", 1148, 35),
 }
-# One kill for each fault that the recovery still has.
-KNOWN_FAULTS = {
+MENDED = {
     "a torn output takes a whole save along": ("outputs", 0, 19),
     "an output counts as the start of a declared save": ("outputs", 18, 39),
-    "an output inside a save stays without it": ("outputs", 11, 58),
     "weights return beside a later state": ("outputs", 43, 12),
     "a torn state returns beside later weights": ("early-state", 8, 23),
     "the numbered save of a finished trial returns": ("trials", 34, 21),
     "the fixed names of a finished trial return": ("trials", 26, 60),
-    "one partner goes back alone": ("in-step", 43, 54),
     "a sibling counts as a part of the job": ("siblings", 1, 26),
     "a sibling blocks the recovery": ("siblings", 36, 11),
+}
+# One kill for each fault that the recovery still has.
+KNOWN_FAULTS = {
+    "an output inside a save stays without it": ("outputs", 11, 58),
+    "one partner goes back alone": ("in-step", 43, 54),
     "a lost first save gives a fresh start": ("siblings-lost", 30, 10),
     "a torn export takes last/ back": ("copied", 80, 83),
     "half a deletion of the only committed save": ("even", 1807, 22),
@@ -90,13 +94,12 @@ MOST_FAULTS = {
     "resized": {STUCK: 2},
     "copied": {MISNAMED: 6, NEVER_EXISTED: 2},  # the report may name the copy in last/
     "locked": {MISNAMED: 1},
-    "outputs": {SAVE_LOST: 10, OUTPUT_LOST: 31, NEVER_EXISTED: 9, MADE_WORSE: 2, STUCK: 4},
-    "trials": {DELETED_RETURNS: 24, NEVER_EXISTED: 9},
-    "early-state": {MADE_WORSE: 5, STUCK: 21},
-    "in-step": {SAVE_LOST: 1, NEVER_EXISTED: 6, STUCK: 24},
-    "in-step-lost": {SAVE_LOST: 1, NEVER_EXISTED: 7, STUCK: 20},
-    "siblings": {SAVE_LOST: 1, SIBLING_STUCK: 9},
-    "siblings-lost": {SAVE_LOST: 1, SIBLING_STUCK: 9, MADE_WORSE: 8},
+    "outputs": {OUTPUT_LOST: 2, NEVER_EXISTED: 9, STUCK: 4},
+    "trials": {DELETED_RETURNS: 3},
+    "early-state": {STUCK: 21},
+    "in-step": {NEVER_EXISTED: 1, STUCK: 19},
+    "in-step-lost": {NEVER_EXISTED: 2, STUCK: 17},
+    "siblings-lost": {MADE_WORSE: 8},
 }
 
 
@@ -136,10 +139,14 @@ def test_a_torn_single_file_is_undone_without_a_declaration(layout):
             assert not job.faults(done), (seed, done)
 
 
-@pytest.mark.xfail(reason="the recovery still has this fault", strict=True, raises=AssertionError)
-@pytest.mark.parametrize("name", KNOWN_FAULTS)
+STILL_WRONG = pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
+
+
+@pytest.mark.parametrize(
+    "name", [*MENDED, *(pytest.param(one, marks=STILL_WRONG) for one in KNOWN_FAULTS)]
+)
 def test_a_known_fault_has_ended(name):
-    kind, seed, done = KNOWN_FAULTS[name]
+    kind, seed, done = (MENDED | KNOWN_FAULTS)[name]
     job = (KilledWorkload if kind in WORKLOADS else KilledJob)(kind, seed)
     assert set(job.faults(done)) <= (set() if job.is_declared else {NO_RESUME})
 

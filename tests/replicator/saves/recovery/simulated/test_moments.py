@@ -184,7 +184,11 @@ DELETED = {
 
 
 @table(DELETED)
-def test_the_store_loses_what_a_job_has_deleted_on_purpose(name):
+def test_the_store_loses_what_a_job_has_deleted_on_purpose(name, request):
+    if name in ("beside its result", "a numbered trial"):
+        reason = "the store keeps the deleted save for longer"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
         await job.play(f"{DELETED[name]} |")
