@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fs.checkpoints.kinds import NOTE_BYTES, Suffix
+from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import recognise
 from fs.writers.writes import SECOND_NS, Kind, Write
 
@@ -165,4 +166,4 @@ def _is_released(hold: _Hold) -> bool:
     """Judges the only removal of a role, if nothing has followed it. The next save may begin by removing `done`."""
     if hold.may_be_state and hold.has_outlasted:
         return False  # the rotation of its save has begun
-    return hold.present_ns < SECOND_NS or hold.has_enclosed
+    return hold.present_ns < SECOND_NS or (hold.has_enclosed and not is_named_like_state(hold.key))

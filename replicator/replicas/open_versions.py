@@ -4,6 +4,7 @@ Invariants:
 - An open asks the holders of its version and the publishing node to keep it (replicator.replicas.hold_requests). It
   returns when one has confirmed that, or none answers in time. A small file is downloaded instead.
 - If the version has been replaced and no node keeps it, the open fails with ESTALE. The kernel then opens the new one.
+- If no copy is left, the open fails with EIO.
 - Requests are repeated until the last close or the end of the download. So new holders and a new publishing node learn
   of the reader, and the reader learns where its version is. Nothing is written to etcd.
 - When a version has lost its file, this node downloads the rest, so that the others can free it.
@@ -22,6 +23,7 @@ import trio
 
 from fs.cache.downloads.fetcher import Fetcher
 from fs.cache.pins import VersionId
+from fs.cache.replica_reader import Unreadable
 from fs.errors import FsError
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
@@ -119,7 +121,7 @@ class OpenVersions:
     # opens
 
     async def hold(self, attr: Attr) -> None:
-        """Secures the version of a file that counts as open already. Raises FsError ESTALE."""
+        """Secures the version of a file that counts as open already. Raises FsError ESTALE, EIO."""
         if self._nursery is None:
             return
         if attr.size <= DOWNLOAD_BYTES:
@@ -138,6 +140,22 @@ class OpenVersions:
             now = self._fetcher.attr(attr.ino)
             if not (now.nlink or now.cached or reading.is_kept):
                 raise FsError(errno.ESTALE)
+        if not any(one.arena or one.store for one in reading.holdings) and await self._is_lost(
+            attr
+        ):
+            # zipfile, and so torch.load, would take the error of a read for a damaged file.
+            error = Unreadable(f"no copy of inode {attr.ino} is left", final=True)
+            error.report()
+            raise error
+
+    async def _is_lost(self, attr: Attr) -> bool:
+        def has_copy() -> bool:
+            # A node that was to get a replica is among the copies, although it may have no byte.
+            is_stored = any(not PeerKey.is_peer_key(copy.key) for copy in self.of(attr.ino))
+            return is_stored or bool(self._locations.live(attr.ino))
+
+        is_known = not has_copy() and await self.look_up([attr.ino])
+        return is_known and not has_copy() and self._is_needed(attr)
 
     def _knows_nodes(self) -> bool:
         """Returns whether this node knows whom to ask, as far as it can. Just after the mount, it does not."""

@@ -348,7 +348,7 @@ class Keeper:
         series.note_decision(awaits_parent=awaits_parent)
         if not is_waiting:
             series.dismiss_endings(deaths)
-            if plan is None and any(ending.has_died for ending in deaths):
+            if plan is None and any(one.has_died and one.inos is None for one in deaths):
                 self._recoverer.report_losses(series)
             if not any(other.deaths for other in self.book.series.values()):
                 self.refusals.publish()

@@ -205,11 +205,21 @@ class Recoverer:
             is_waiting |= bool(series.history.saves[-1].listing.writing)
         if not has_died:
             return NextRecovery(None, (), is_waiting, answers), rivals
+        if all(one.inos is not None for one in endings):
+            untouchable |= await self._lost_by_others(series, jobs)
         by_names = self._if_allowed(await self._plan_by_names(series, endings, untouchable))
         if isinstance(by_names, UndoRefusal):
             return NextRecovery(None, (), is_waiting, answers, None if jobs else by_names), rivals
         answers = [(decision, None) for decision, _ in answers]
         return NextRecovery(by_names, (), is_waiting, answers), rivals
+
+    async def _lost_by_others(self, series: KeptSeries, jobs: list[WritingJob]) -> set[str]:
+        """Returns the lost weights of other recorded jobs. The loss of their node is an ending of its own."""
+        own, writers = {one.id for job in jobs for one in job.writers}, self._book.writers
+        weights = [file for save in series.history.current.values() for file in save.data()]
+        lost = await keep_if(self._reviewer.is_lost, weights)
+        writes = ((file, writers.last_write(file.ino)) for file in lost)
+        return {file.key for file, write in writes if write and write.writer not in own}
 
     def _with_unknown_names(self, job: WritingJob) -> set[KeptSeries]:
         """Returns the series that stand in for the unknown numbered names of a job."""

@@ -212,6 +212,10 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         markers = [one for one in save.files.values() if one.began_ns >= ended_ns and not one.size]
         return lost + markers if lost and markers else []
     writes = list(dict.fromkeys([*_whole_save(case), file]))
+    is_export = file.replaced_ns is None and not case.checkpoints_of([file.key])
+    if is_export and save.is_committed is None and any(one.ends for one in case.job.saves):
+        # last/ is a copy of the declared step_4/, and policy_5.pt has come long after it.
+        return [one for one in writes if one.ended_ns > file.began_ns - DUE_NS]
     return writes[_length_of_whole_save(case, writes, file) :]
 
 

@@ -106,7 +106,7 @@ class Moment:
             is_output = (
                 is_named_like_output(write.key) or kind_of(write.key, write.size) is not WEIGHTS
             )
-            if not is_output and (not parts or _likeness(write.key) in alike):
+            if not is_output and _likeness(write.key) in alike:
                 continue
             if not is_output and decision.save.is_committed is None:
                 raise NoMoment(f"{write.key} may be a finished result, or a part of that save")
@@ -285,7 +285,8 @@ class Moment:
         elif _deletes_first(job.saves, deletion):
             is_successor = bool(times_ns) or gap_ns < DUE_NS
         else:
-            is_successor = gap_ns < min(DUE_NS, age_ns / 3) and _is_own(job, deletion, added)
+            is_soon = bool(times_ns) and gap_ns < min(DUE_NS, age_ns / 3)
+            is_successor = is_soon and _is_own(job, deletion, added)
         if not (is_successor and gap_ns <= max(age_ns, SECOND_NS)):
             raise NoMoment(
                 f"{file.key} was deleted before that save, and may be meant to stay away"

@@ -14,7 +14,7 @@ import posixpath
 from collections.abc import Iterable, Sequence
 
 from fs.checkpoints.learning import without_part
-from fs.checkpoints.names import jobs_in
+from fs.checkpoints.names import is_staged, jobs_in
 from fs.checkpoints.vocabulary import is_optimizer
 from fs.writers.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
 from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
@@ -55,9 +55,21 @@ def with_partners(
         elif is_part or (is_of_job and not other.has_ended_well):
             decision = _joined(decision, other, beside)
         elif not other.has_ended_well:
+            if _is_unfinished(other, beside):
+                beside.popitem()  # its own recovery undoes that
             pairs = ((save.ended_ns, writes) for save, writes in beside.items())
             decision = decision._replace(unproven=[*decision.unproven, *pairs])
     return _beside_siblings(decision, now_ns)
+
+
+def _is_unfinished(partner: Writer, beside: Beside) -> bool:
+    """Returns whether the last save of a partner has left a temporary file, or lacks the end that the job's have."""
+    last, (*earlier, writes) = partner.writes[-1], beside.values()
+    if last.kind is Kind.FILE and is_staged(last.key):
+        return last.began_ns >= writes[0].began_ns
+    ends = {posixpath.basename(role_in_job(key)) for save in beside for key in save.ends}
+    names = [{posixpath.basename(one.role) for one in own} for own in (*earlier[-1:], writes)]
+    return bool(ends & names[0] - names[-1])
 
 
 # who saves in step
@@ -94,6 +106,7 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
         if (times_ns := [write.began_ns for write in writes if write in telling])
     ]
     has_resumed = any(one.replaced_ns for one in telling) or bool(other.reads and job.resumed_from)
+    has_resumed &= other.born_ns < job.saves[0].ended_ns  # they have started together
     is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or has_resumed)
     is_usual &= 2 * len(strays) < len(paired.intersection(telling))
     # Jobs with paces of their own meet at times, but drift.

@@ -34,6 +34,7 @@ from replicator.saves.recovery_rules.comparison import NOTICED_NS
 from replicator.saves.site import Site
 from replicator.writeback.context import TransferContext
 from replicator.writeback.cutting.save_signs import (
+    DEATH_S,
     FIRST_S,
     QUIET_S,
     SHORT_S,
@@ -86,6 +87,8 @@ class _Unit:
     is_busy: bool = False  # its last cut was forced
     is_warned: bool = False
     first_save: int = 0
+    missed_ns: int = 0  # the mtime of the last weights that had no copy
+    missed_s: float = -math.inf
 
     def forget_weights(self, key: str) -> None:
         """Starts anew if the first versions of an output have passed for saves."""
@@ -185,6 +188,15 @@ class Cuts:
     def note_lost(self, name: str) -> None:
         """Notes that the job has destroyed contents of a cut before they were sent."""
         self._unit(name).lost_cuts += 1
+
+    def awaits_recovery(self, name: str, weights: Difference) -> bool:
+        """Returns whether weights without a copy may still be undone, with the files that have followed them."""
+        unit, now_s = self._unit(name), trio.current_time()
+        if weights.new is not None and weights.new.attr.mtime_ns > unit.missed_ns:
+            unit.missed_ns, unit.missed_s = weights.new.attr.mtime_ns, now_s
+        series = self._book.series_of(weights.key)
+        patience_s = NOTICED_NS / 1e9 if series is not None and series.deaths else DEATH_S
+        return now_s < unit.missed_s + patience_s
 
     # the choice
 

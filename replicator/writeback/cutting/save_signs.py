@@ -145,13 +145,14 @@ class SaveSigns:
 
     def _lag_of_partner_ns(self) -> int:
         """Returns how late a critic has begun after the save before, if it has not followed this one yet; else 0."""
-        author, unit_of = self._authors[0], self._differences.unit_of
-        if not self.declared_saves() or self._is_committed():
-            return 0  # the rhythm counts the files of other saves
+        if self._is_committed():
+            return 0
+        author = max(self._authors, key=lambda one: one.active_ns)
+        unit_of = self._differences.unit_of
         others = (
             one
             for one in self._book.writers.of_user(author.uid)
-            if one.writes and not one.ended_ns and one not in self._authors
+            if one.writes and not one.ended_ns and one is not author
         )
         beside = [one for one in others if unit_of(one.writes[-1].key) == self.unit]
         return lag_of_follower_ns(author, beside, self._book.group_of) if beside else 0

@@ -25,7 +25,7 @@ def find_outside_work(
     ]
     back, oldest_ns = plan.back, min(safe_ns, default=0)
     usual = {file.key for file in back.files}
-    later = (file for file in weights if file.mtime_ns > back.saved_ns and plan.restored)
+    later = (file for file in weights if file.mtime_ns > back.saved_ns)
     successors = [
         row
         for file in later
@@ -47,4 +47,7 @@ def find_outside_work(
     for row in replaced:
         if row.is_data and row.mtime_ns < oldest_ns:
             return row.key  # cp -a backup/model.pt .
+    for file, _ in plan.restored:
+        if file.is_data and not back.label and objects.get(file.key) is None:
+            return file.key  # rm model.pt
     return ""

@@ -1,7 +1,7 @@
 """Step 3 of a round: pins the contents of a plan, reads the small files, and sends the large ones.
 
 Invariant: contents on this node are pinned before anything is sent. If the job has destroyed some, the round ends. If
-they are lost, or the cut was forced, the rest is planned again without them.
+they are lost, or the cut was forced, the rest is planned again without them, once a recovery has had its chance.
 """
 
 import itertools
@@ -50,9 +50,11 @@ class Stager:
     def require_cut_without(self, cut: Cut, missing: Held) -> None:
         """Raises CutOutdated if a new cut does better than this one without some files."""
         self._note_lost(cut, missing)
-        unrefused = itertools.filterfalse(self.transfer.caller.refusal, missing)
+        unrefused = list(itertools.filterfalse(self.transfer.caller.refusal, missing))
         if cut.is_exact and any(self._has_gone_on(cut.changes[key]) for key in unrefused):
             self.cuts.note_lost(self.unit)
+            raise CutOutdated
+        if any(self._keeps_earlier_files(cut, cut.changes[key]) for key in unrefused):
             raise CutOutdated
 
     def leave_to_next_round(self, cut: Cut) -> bool:
@@ -70,6 +72,17 @@ class Stager:
         if cut.order.note_lost(cut.changes, lost):
             self.parts.pass_on()
             raise CutOutdated
+
+    def _keeps_earlier_files(self, cut: Cut, lost: Difference) -> bool:
+        """Returns whether a cut would overwrite the state.json that must return if lost weights are undone."""
+        others = (one for one in cut.changes.values() if one is not lost and not one.is_output)
+        return (
+            lost.is_data
+            and not cut.choice.is_forced
+            and any(one.old and one.has_new_contents for one in others)
+            and not self._has_gone_on(lost)
+            and self.cuts.awaits_recovery(self.unit, lost)
+        )
 
     def _has_gone_on(self, found: Difference) -> bool:
         """Returns whether the job has changed a file of its save since the cut."""

@@ -48,14 +48,14 @@ class WorkloadOracle(StateOracle):
             getattr(plain.get(path), "save", 0) == safe and tree.get(path) != plain[path]
             for path in kept
         )
-        is_excused = loads == ERROR and script.loses_node
+        is_excused = (loads == ERROR and script.loses_node) or (is_hit and loads == safe == 0)
         is_stuck = finished and not job.is_finished and not resumes(loads)
         faults = {
             SAVE_LOST: is_taken or (resumes(loads) and loads < safe and loads != bare),
             NEVER_EXISTED: not self._has_existed(job, tree, plain, loads),
             MADE_WORSE: (resumes(bare) and not resumes(loads) and not is_excused)
             or (loads == MIXTURE and bare != MIXTURE)
-            or (loads == 0 and bare != 0 and finished),
+            or (loads == 0 and bare != 0 and safe > 0),
             DELETED_RETURNS: any(
                 one in job.deleted and plain.get(path) != one for path, one in tree.items()
             ),

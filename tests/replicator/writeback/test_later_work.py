@@ -61,8 +61,10 @@ def play(base, edit, *, is_fixed, is_torn):
             node.schedule.has_memory_pressure = step == 4  # only a forced cut has half a save
             if not is_fixed:
                 await node.mkdir(folder)
-            for name in NAMES[: 1 if step == 4 else 2]:
-                await node.write(f"{folder}/{name}", data := bytes([step]) * 100_000)
+            for name in NAMES:
+                is_cut_off = (step, name) == (4, "optim.pt")
+                data = b"" if is_cut_off else bytes([step]) * 100_000
+                await node.write(f"{folder}/{name}", data)
             if step < 3:
                 await node.drained()
             stored = base / "store" / folder / name
@@ -101,7 +103,7 @@ def test_new_mount_leaves_later_work(tmp_path, edit, is_torn):
 def test_torn_save_is_undone_beside_other_work(tmp_path, edit, is_fixed):
     before, after = play(tmp_path, edit, is_fixed=is_fixed, is_torn=True)
     assert [
-        max(data[0] for name, data in files.items() if name.endswith(".pt"))
+        max(data[0] for name, data in files.items() if data and name.endswith(".pt"))
         for files in (before, after)
     ] == [4, 3]
-    assert before.keys() - after.keys() <= {"step_4/model.pt"}
+    assert before.keys() - after.keys() <= {"step_4/model.pt", "step_4/optim.pt"}

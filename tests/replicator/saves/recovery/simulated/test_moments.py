@@ -198,7 +198,7 @@ def test_the_store_loses_what_a_job_has_deleted_on_purpose(name, request):
     run(story, **ALONE)
 
 
-@pytest.mark.parametrize(("critic", "lag_s"), [("ppo_critic", 0), ("zq", 2)])
+@pytest.mark.parametrize(("critic", "lag_s"), [("ppo_critic", 0), ("ppo_critic", 0.6), ("zq", 2)])
 def test_top_directories_in_step_reach_the_store_together(critic, lag_s):
     async def story(cluster):
         job = Story(cluster, await cluster.add())
@@ -216,3 +216,35 @@ def test_top_directories_in_step_reach_the_store_together(critic, lag_s):
         assert cluster.store.read("ppo/latest", 99)[0] == b"step_4"
 
     run(story, **ALONE)
+
+
+@pytest.mark.parametrize("killed_s", [2, 20])
+def test_the_state_of_a_driver_returns_with_the_save_of_its_lost_worker(killed_s):
+    state = "run/experiment_state.json"
+
+    async def story(cluster):
+        first, other, lost = [await cluster.add() for _ in range(3)]
+        job = Story(cluster, first, lost)
+        for step in (1, 2, 3, 4):
+            await job.play("3s" if step < 4 else "9s |")
+            if step == 4:
+                lost.cut(PEERS, STORE)
+            await job.play(f"1:t/checkpoint_{step}/model.pt 0.1s")
+            await job.play(f"-t/checkpoint_{step - 1}" * (step > 1))
+            await job._process(0).write(state, b"%d" % step * 5000)  # too long for the record
+        await job.play(f"1s 1:!lost {killed_s}s !kill {3 * LEASE_S}s")
+        assert await tree_of(other) == job.wanted
+        assert cluster.store.read(state, 5000)[0] == job.wanted[state]
+
+    run(story, has_store=True)
+
+
+def test_a_lost_file_cannot_be_opened():
+    async def story(cluster):
+        other, *_, lost = [await cluster.add() for _ in range(3)]
+        lost.cut(PEERS, STORE)
+        await Story(cluster, lost).play(f"data.params !0 !lost {3 * LEASE_S}s")
+        with pytest.raises(OSError, match="no copy of"):  # a read says "no reachable copy"
+            await other.read("run/data.params")
+
+    run(story, has_store=True)

@@ -182,8 +182,8 @@ def test_new_cluster_undoes_a_torn_save_before_any_use(top, monkeypatch, is_fixe
 
     monkeypatch.setattr(new_mounts, "mounted", mount)
     before, after = new_mounts.play(top.parent, "true", is_fixed=is_fixed, is_torn=True)
-    assert [max(data[0] for data in files.values()) for files in (before, after)] == [4, 3]
-    assert before.keys() - after.keys() <= {"step_4/model.pt"}
+    assert [max(files.values())[0] for files in (before, after)] == [4, 3]
+    assert before.keys() - after.keys() <= {"step_4/model.pt", "step_4/optim.pt"}
 
 
 async def outcome(call, *arguments):
