@@ -46,7 +46,10 @@ pytestmark = pytest.mark.skipif(not has_history(), reason="needs the git history
 LEASE = f"lease_s = {2 * SHORT_LEASE_S}\n"  # a restart has to fit in
 RELEASE_0_2 = "7e34fd0"  # has no habits
 RELEASE_0_4 = "7d7467c"  # the last that works beside 0.2.0
-MISUNDERSTANDING = r".*(invalid message|unexpected request|is invalid in this version).*"
+# A node that does not know ReachesEtcd (32) counts as cut off, so a save without its rank waits.
+MISUNDERSTANDING = (
+    r".*(invalid message(?!: Invalid value 32 )|unexpected request|is invalid in this version).*"
+)
 
 
 class Cluster:
@@ -146,8 +149,8 @@ def test_job_resumes_after_a_loss_during_the_upgrade(site, upgraded, victim, def
         save_all(ranks, 4, finishes=False)
     else:
         save_all(ranks, 3, TOO_LARGE_TO_COPY)
-    is_unfinished = defect == "unfinished"
-    with inside_second_rank(ranks[1], 4) if is_unfinished else contextlib.nullcontext():
+    inside = inside_second_rank(ranks[1], 4, witness=cluster[upgraded[0]])
+    with inside if defect == "unfinished" else contextlib.nullcontext():
         cluster[victim].kill_supervisor()
     cluster.start("n")
     ranks[1] = cluster["n"]

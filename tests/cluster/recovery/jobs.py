@@ -133,13 +133,14 @@ def save_all(mounts, step, size=SIZE, *, finishes=True):
 
 
 @contextlib.contextmanager
-def inside_second_rank(mount, step):
+def inside_second_rank(mount, step, witness=None):
     """Keeps a file of each job open. That is the proof of an unfinished save, if the block kills the mount."""
     files = [job.second_file(mount.path, step).open("wb", 0) for job in UNDONE]
     try:
         for file in files:
             file.write(b"torn")
-        wait_until(lambda: len(mount.ask("checkpoints")["writing"]) >= len(files), "the marks")
+        witness = witness or mount
+        wait_until(lambda: len(witness.ask("checkpoints")["writing"]) >= len(files), "the marks")
         yield
     finally:
         for file in files:

@@ -141,6 +141,7 @@ def run_ledger(seed, *, is_traced=False):
             await job.write("run/step_3/model.pt")
         elif failure is not drain:
             await job.shell.write("job/run/step_3/model.pt", bytes(LARGE))
+            await job.shell.process.begin("job/run/step_3/optimizer.pt", bytes(LARGE // 2))
         await cluster.sleep(rng.choice([2, 4]))  # all files get their copies
         cluster.trace("fault", failure.__name__, node.name)
         await failure(cluster, node)

@@ -59,7 +59,7 @@ def planned(decision, scene):
         (PAIR, f"final.pt {TORN}", [3], {}, "model.pt@3 optim.pt@3"),
         (PAIR, "model.pt...", [3], {"edited": "optim.pt"}, "model.pt@3"),
         ("last.pt", "1:-last.pt last.pt", [3], {"lost": "last.pt"}, DELETED),
-        ("model.pt", "1:-model.pt model.pt...", [3], {}, DELETED),
+        ("model.pt", "1:-model.pt model.pt...", [3], {}, DELETED.replace("last", "model")),
         (PAIR, TORN, [3], {"edited": "model.pt"}, "another process has written run/model.pt since"),
         ("a.pt preds.npz", "a.pt preds.npz...", [2], {}, NO_COPY.replace("model.pt", "preds.npz")),
         ("a.tmp>a.pt b.tmp>b.pt", "a.tmp>a.pt b.tmp", [3], {}, "a.pt@3"),

@@ -466,7 +466,7 @@ def test_the_save_of_fewer_ranks_becomes_safe():
     [
         (f"{META} !kill", "the save has all its usual files", False),
         ("model.pt 20s !1", 'if meta.json ends each save, `commit = "meta.json"`', True),
-        ("1:-model.pt model.pt optim.pt... !kill", "version of run/model.pt cannot return", True),
+        ("1:-model.pt model.pt optim.pt... !kill", "may be meant to stay away", True),
     ],
 )
 def test_the_reason_for_no_reaches_log_and_status(caplog, last, reason, is_warning):

@@ -63,16 +63,20 @@ def test_an_output_is_in_no_save(output, layout, place, is_synced):
     run(story, **(ALONE if place == "alone" else {}))
 
 
-@pytest.mark.parametrize("has_progress", [True, False])
-def test_synced_bytes_stay_with_a_later_change_that_stays(has_progress):
+@pytest.mark.parametrize(("has_progress", "count"), [(True, 4), (True, 2), (False, 2)])
+def test_synced_bytes_stay_with_a_later_change_that_stays(has_progress, count):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
         for step in (1, 2, 3, 4):
-            await job.play("progress.json 4s progress.json 4s")
+            await job.play("progress.json 4s " * count)
             await job._process(0).write_and_sync("run/a.bin", bytes([step]) * 100_000)
             await job.play(f"{'progress.json' * has_progress} b.pt{'...' * (step == 4)}")
+        last = await node.read("run/progress.json")
         await job.play("!kill 3s")
-        assert (await tree_of(node))["run/a.bin"][0] == (4 if has_progress else 3)
+        tree = await tree_of(node)
+        # A file that changes four times between two saves has a pace of its own.
+        stays = has_progress and tree["run/progress.json"] == last
+        assert stays == (count == 4) and tree["run/a.bin"][0] == (4 if stays else 3)
 
     run(story, **ALONE)
 
