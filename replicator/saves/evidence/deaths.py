@@ -165,7 +165,9 @@ class Deaths:
         return [self.as_ended(one, lost_ns) for one in self._writers.with_children(parent)]
 
     async def _job_of(self, first: Writer, lost_ns: dict[int, int]) -> WritingJob:
-        commit = self._book.grouping.policy.commit_for(write.key for write in first.writes)
+        family = [first] if first.writes else self._writers.with_children(first)
+        keys = (write.key for one in family for write in one.writes)
+        commit = self._book.grouping.policy.commit_for(keys)
         near = self._writers.near(first, with_siblings=bool(commit))
         writers = {one.id: self.as_ended(one, lost_ns) for one in (first, *near)}
         if sum(len(writer.writes) for writer in writers.values()) < THREAD_WRITES:

@@ -127,7 +127,7 @@ def test_a_damaged_manifest_stops_no_mount(start_single, store):
         path.write_text('{"format": 99}')
     second = start_single()
     assert "damaged or from a newer ckptfs" in second.log()
-    assert Numbered().resume([second.path] * 2) == 1
+    assert (second.path / "numbered/step_1/rank_1.pt").read_bytes() == weights(1, 1)
     save_all([second, second], 3)
     wait(second)
     assert {job.resume([store] * 2) for job in JOBS} == {3}

@@ -37,6 +37,9 @@ class Shell:
         (self._top / key).parent.mkdir(parents=True, exist_ok=True)
         self._run(b"printf %%s '%s' >%s" % (data, bytes(self._top / key)))
 
+    def begin(self, key):
+        self._run(b"exec 3>%s" % bytes(self._top / key))
+
     async def remove(self, key):
         self._run(b"rm -r %s" % bytes(self._top / key))
 
@@ -86,6 +89,8 @@ def test_no_real_failure_undoes_the_work_of_users(nodes, tmp_path, request, faul
             user.shell.end()
     site.wait_safe("n2", "")
     trio.run(job.shell.write, "job/run/step_3/model.pt", b"\1" * LARGE)
+    job.shell.begin("job/run/step_3/optimizer.pt")
+    wait_until(lambda: other.ask("checkpoints")["writing"], "the mark of the open file")
     if fault == "death":
         site.destroy("n2", job.shell.process)
         job.shell.process = None

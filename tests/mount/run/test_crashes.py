@@ -43,7 +43,18 @@ def test_deaths_are_seen_without_help_of_the_kernel(site, kernel, before):
     run = CKPTFS, "run", "--size", "256MiB", "--durable", site.store, "--mountpoint", node.path
     try:
         done = subprocess.run(
-            [*KERNELS[kernel], *run, "--", "bash", "-c", SCRIPT, CKPTFS, before],
+            [
+                *KERNELS[kernel],
+                *run,
+                "--commit",
+                "b.pt",
+                "--",
+                "bash",
+                "-c",
+                SCRIPT,
+                CKPTFS,
+                before,
+            ],
             env=node.env | {"SHARED": str(site.base), "HOME": str(site.home)},
             capture_output=True,
             text=True,

@@ -31,9 +31,9 @@ worker.terminate()
 worker.join()"""
 
 
-def run_job(account, lane, script):
+def run_job(account, lane, script, options=""):
     """Returns the output of a script that finds the checkout in $SOURCE. Only root has passthrough."""
-    run = f"ckptfs run --size 256MiB {'--no-preload' * (lane == 'plain')} --over . --"
+    run = f"ckptfs run --size 256MiB {'--no-preload' * (lane == 'plain')} {options} --over . --"
     variables = " ".join(f"{name}={value}" for name, value in (ENVIRONMENT | LOOPBACK).items())
     script = f"export {variables}\n{script}"
     if lane != "passthrough":
@@ -63,7 +63,9 @@ def run_job(account, lane, script):
 )
 def test_workers_belong_to_their_trainer(account, method, lane, layout, victim):
     train = f"python3 $SOURCE/tests/support/workloads/saving_workers.py {method} '{layout}'"
-    output = run_job(account, lane, f"! {train} 4 {victim}; {train} 0")
+    # Only a declaration proves that a death between two files has broken a save.
+    commit = f"--commit {'shard_1.pt' if layout == 'pool' else 'model.pt'}" * (victim == "trainer")
+    output = run_job(account, lane, f"! {train} 4 {victim}; {train} 0", commit)
     assert re.findall("loaded:.*", output) == ["loaded:", "loaded: 3 3"], output
     if lane != "passthrough":
         assert set(re.findall("direct: (.*)", output)) == {str(lane == "direct")}
