@@ -14,7 +14,9 @@ def any_word(words: str) -> re.Pattern[str]:
 
 
 SAVE_WORD = any_word("checkpoint|ckpt")
-_SAMPLES = any_word("samples?|images|imgs|plots|preds|predictions|generations|generated|rollouts")
+_SAMPLES = any_word(
+    "samples?|images|imgs|plots|preds|predictions|generations|generated|rollouts|history"
+)
 _REPORT = any_word("eval|results?|metrics|trace|profile")
 _OPTIMIZER = re.compile(r"(?<![a-z])opt(?:ims?|imi[sz]ers?|_state)?(?![a-z-])[^/]*/?$", re.I)
 _MARKER = re.compile(r"done|success|commit|complete|finish|ready|meta|manifest", re.IGNORECASE)

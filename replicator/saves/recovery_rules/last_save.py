@@ -224,14 +224,16 @@ def _length_of_whole_save(case: ComparedSave, writes: list[Write], broken: Write
     group_of, weights = case.facts.group_of, [one for one in writes if one in case.save.large]
     own, usual = group_of(broken.key), case.earlier[-1].files if case.earlier else {}
     before = [one for one in weights if one.ended_ns <= broken.began_ns and one is not broken]
+    pair = [one.key for one in weights]
+    is_twin = len(pair) == 2 and any(map(is_tracker, pair)) and any(map(group_of, pair))
+    if is_twin and before and not damage_of(case, before[0]):
+        # Lightning writes epoch=4.ckpt, and then the same as last.ckpt. Other jobs begin with last.pt.
+        sizes = [before[0].size], [case.usual_size(broken)]
+        return writes.index(broken) if covers(*sizes) and covers(*sizes[::-1]) else 0
     before = [one for one in before if not own or (group_of(one.key) or own).series != own.series]
     if not before or not all(group_of(one.key) and not damage_of(case, one) for one in before):
         return 0
     others = [one for one in weights if one not in before]
-    if is_tracker(broken.key) and others == [broken] and len(before) == 1:
-        # Lightning writes epoch=4.ckpt, and then the same as last.ckpt.
-        sizes = [before[0].size], [case.usual_size(broken)]
-        return writes.index(broken) if covers(*sizes) and covers(*sizes[::-1]) else 0
     # actor/latest has ended actor/step_4/, and nothing points to the export step_4_hf/.
     pointers = [one for one in writes if is_tracker(one.key) and not one.is_data]
     if not own or not pointers or is_optimizer(broken.key) or pointers[-1].is_open:

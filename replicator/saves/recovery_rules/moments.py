@@ -57,6 +57,7 @@ class Moment:
             if not self.undone:
                 raise NoMoment("its changes may belong to the save before")
             self._add_later_changes()
+            self._refuse_exports()
 
     @property
     def at_ns(self) -> int:
@@ -204,6 +205,17 @@ class Moment:
                 self.needed.setdefault(write.key, write)
         self.undone.sort(key=lambda write: write.began_ns)
 
+    def _refuse_exports(self) -> None:
+        """Keeps a finished final.pt from going back with an undeclared save that it lies in."""
+        job, decision, undone = self._job, self._decision, set(self.undone)
+        earlier = (one for save in job.saves for one in save.large if one not in undone)
+        known = {*(one.role for one in earlier), *map(role_in_job, job.loaded)}
+        if decision.save.is_committed is not None or role_in_job(decision.key) not in known:
+            return
+        for write in filter(self._is_weights, self.undone):
+            if not (write.is_open or write.role in known or self._group_of(write.key)):
+                raise NoMoment(f"the job has finished {write.key} since")
+
     def _since(self, at_ns: int) -> list[Write]:
         """Returns the files that were begun after a time. A thread may finish an earlier save meanwhile."""
         undone = set(self.undone)
@@ -230,10 +242,10 @@ class Moment:
             now = staying.get(write.key)
             return bool(now and write.has_made(now) and not (write.is_open or is_lost(now)))
 
-        if self._is_alone:
-            return
         times_ns = (self._deleted_ns(one, one.mtime_ns, self.undone) for one in returning)
         at_ns = min([self.at_ns, *filter(None, times_ns)])
+        if self._is_alone:
+            return
         for write in filter(stays, self._since(at_ns)):
             # `done` may tell the next job that the lost file is final. Nothing can depend on a torn one.
             is_end = self._decision.is_loss and (not write.size or is_named_like_marker(write.key))
@@ -258,7 +270,7 @@ class Moment:
         deletion = next(
             (one for one in removals if one.ino == file.ino or one.key == file.key), None
         )
-        if deletion is None or not file.is_data or job.is_best(file.key):
+        if deletion is None or not file.is_data or (job.is_best(file.key) and not self._is_alone):
             return 0
         added = [one for one in undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
         # A state.json before the deletion does not show that the next save had begun.
@@ -268,7 +280,8 @@ class Moment:
             if one.is_data or one.kind is Kind.DIRECTORY or one.began_ns > deletion.began_ns
         ]
         later = (one for one in writes if one.is_data and one.began_ns > deletion.began_ns)
-        times_ns = [one.began_ns for one in (*added, *later) if not self._is_by_product(one)]
+        own = (one for one in (*added, *later) if self._is_alone or not self._is_by_product(one))
+        times_ns = [one.began_ns for one in own]
         gap_ns = min(times_ns, default=job.first_end.ended_ns) - deletion.began_ns
         if gap_ns <= 0:
             return 0  # the job has rotated it after its successor
@@ -283,15 +296,27 @@ class Moment:
             # A sweep deletes step_900.pt of one trial, and the next begins with step_100.pt.
             is_successor = max(steps) > old.numbers
         elif _deletes_first(job.saves, deletion):
-            is_successor = bool(times_ns) or gap_ns < DUE_NS
+            # The next fold trains for a while before it writes the same name.
+            is_successor = gap_ns < max(DUE_NS, age_ns / 10 * bool(times_ns))
         else:
             is_soon = bool(times_ns) and gap_ns < min(DUE_NS, age_ns / 3)
             is_successor = is_soon and _is_own(job, deletion, added)
+        is_successor = is_successor and not self._has_exported(saved_ns, deletion.began_ns)
         if not (is_successor and gap_ns <= max(age_ns, SECOND_NS)):
             raise NoMoment(
                 f"{file.key} was deleted before that save, and may be meant to stay away"
             )
         return deletion.began_ns
+
+    def _has_exported(self, saved_ns: int, until_ns: int) -> bool:
+        """Returns whether the job has written stage1_final.pt after a save, which it then no longer needs."""
+        weights = [one for one in self._changes if one.is_data and not one.is_by_product]
+        counts = Counter(one.role for one in weights)
+        return any(
+            saved_ns + DUE_NS < one.began_ns < until_ns and counts[one.role] == 1
+            for one in weights
+            if one.kind is Kind.FILE and not (self._group_of(one.key) or self._is_state(one))
+        )
 
 
 class Ahead(NoMoment):

@@ -40,7 +40,10 @@ def with_partners(
     began_ns, parents = decision.save.began_ns, {one.id: one for one in others}
     for other in sorted(others, key=lambda one: abs(one.active_ns - began_ns)):
         job = decision.job
-        if not (beside := _changes_in_step(job, decision.save, other)):
+        beside = _changes_in_step(job, decision.save, other, LAG_SHARE)
+        if not beside and _shares_launcher(job, other):
+            beside = _changes_in_step(job, decision.save, other, 2 * LAG_SHARE)  # a slow critic
+        if not beside:
             continue
         theirs = [write for writes in beside.values() for write in writes]
         is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
@@ -52,9 +55,9 @@ def with_partners(
             is_awaited = (is_part and not _in_sweep(theirs)) or may_hang
             if is_awaited or is_news_due or not (is_wanted or _is_beside(decision.save, theirs)):
                 decision = decision._replace(job=job._replace(awaited=[*job.awaited, other]))
-        elif is_part or (is_of_job and not other.has_ended_well):
+        elif (is_part or is_of_job) and not other.has_ended_well:
             decision = _joined(decision, other, beside)
-        elif not other.has_ended_well:
+        elif is_part or not other.has_ended_well:
             if _is_unfinished(other, beside):
                 beside.popitem()  # its own recovery undoes that
             pairs = ((save.ended_ns, writes) for save, writes in beside.items())
@@ -75,7 +78,7 @@ def _is_unfinished(partner: Writer, beside: Beside) -> bool:
 # who saves in step
 
 
-def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
+def _changes_in_step(job: WritingJob, save: Burst, other: Writer, share: float) -> Beside:
     """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own."""
     own = [one for one in job.saves if not save.kind or one.kind & save.kind]
     own = [one for one in own if one.ended_ns > other.born_ns]
@@ -91,7 +94,7 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
 
     since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
     pause_ns = own[-1].began_ns - since_ns
-    margin_ns = max(2 * MIN_PAUSE_NS, LAG_SHARE * pause_ns)
+    margin_ns = max(2 * MIN_PAUSE_NS, share * pause_ns)
     beside: Beside = {}
     for write in changes:
         nearest = min(own, key=lambda one: _distance_ns(one, write))
@@ -110,8 +113,10 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
     is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or has_resumed)
     is_usual &= 2 * len(strays) < len(paired.intersection(telling))
     # Jobs with paces of their own meet at times, but drift.
-    drifts_ns = (abs(new - old) for old, new in itertools.pairwise(lags_ns))
+    drifts_ns = [abs(new - old) for old, new in itertools.pairwise(lags_ns)]
     is_usual &= min(drifts_ns, default=0) <= max(SECOND_NS, margin_ns / 3)
+    if share > LAG_SHARE:
+        is_usual &= len(drifts_ns) > 1 and max(drifts_ns) <= max(SECOND_NS, margin_ns / 6)
     # A process that has saved again since did not depend on the job.
     until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)
     has_gone_on = any(one.began_ns > until_ns and not one.is_open for one in strays)
@@ -182,6 +187,10 @@ def _derives(job: WritingJob, other: Writer, theirs: list[Write]) -> bool:
 # proof that two processes are one job
 
 
+def _shares_launcher(job: WritingJob, other: Writer) -> bool:
+    return any(not set(one.launchers).isdisjoint(other.launchers) for one in job.writers)
+
+
 def _is_of_job(
     job: WritingJob, other: Writer, theirs: list[Write], parent: Writer | None, group_of: GroupOf
 ) -> bool:
@@ -190,7 +199,7 @@ def _is_of_job(
     weights = [write for write in theirs if write.is_data]
     if weights and _trials(weights) != _trials(own):
         return False  # one allocation of Slurm runs seed_1/ and seed_2/
-    if any(not set(one.launchers).isdisjoint(other.launchers) for one in job.writers):
+    if _shares_launcher(job, other):
         return True
     family = {one.parent for one in job.writers}
     has_ended = parent is not None and 0 < parent.ended_ns < other.ended_ns + PARTNER_NS

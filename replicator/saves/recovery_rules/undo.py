@@ -700,7 +700,8 @@ class _Undo:
         files = (file for save in self._job.saves for file in save.files.values())
         staged = {role_in_job(file.source) for file in files if file.source}
         for key in directories_of(self._writes, scene.group_of) - in_use:
-            is_checkpoint = scene.group_of(key) is not None
+            # A torn step_4/samples.npy takes no finished weights along.
+            is_checkpoint = scene.group_of(key) is not None and not is_result(self._decision.key)
             if key in scene.now and all(
                 file.key in self._aside
                 or has_temporary(file.key.removeprefix(key))

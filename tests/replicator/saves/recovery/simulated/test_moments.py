@@ -54,6 +54,9 @@ GO_BACK = {
     "frames before each save": f"{saves('frames_#.h5 ' + STEP)} frames_4.h5 | {last(STEP)}... !kill",
     "the twin of a whole save": f"{saves('epoch_#.ckpt last.ckpt')} epoch_4.ckpt "
     "| last.ckpt... !kill",
+    "the numbered twin of a whole save": f"{saves('last.pt epoch_#.pt')} last.pt | epoch_4.pt... !kill",
+    "the history of a finished trial": f"{saves('lr_#/model.pt lr_#/history.pkl')} lr_4/model.pt "
+    "| lr_4/history.pkl... !kill",
     "an export after the pointer": f"{saves(EXPORTING)} _a/step_4/model.pt _a/latest=step_4 "
     "| step_4_hf/config.json 0.5s step_4_hf/model.pt... !kill",
     "torn predictions after a final model": f"{saves(PAIR + ' preds_#.pkl')} model.pt | preds_4.pkl... !kill",
@@ -82,6 +85,12 @@ STAY = {
     "a finished fold": f"{saves(BACKUP)} -backup 1s fold_1.keras 3s backup/last.h5... !kill",
     "a deleted fixed name": f"{saves('last.pt')} -last.pt last.pt... !kill",
     "trials of one save": f"{saves('last.pt 1s -last.pt')} last.pt... !kill",
+    "a scored fold": f"{saves('a.pt 30s <a.pt score_#.json -a.pt')} a.pt... !kill",
+    "the best model of a fold": f"{saves('best.h5 5s best.h5 5s -best.h5', pause_s=5)} best.h5... !kill",
+    "a finished stage": f"{saves('ckpt_#.pt')} stage1_final.pt -ckpt_1.pt -ckpt_2.pt -ckpt_3.pt 5s ckpt_4.pt... !kill",
+    "a run that has ended well": f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt !0 1s 1:1/a.pt... 1:!kill",
+    "a second final model": f"final.pt !0 {saves(PAIR)} model.pt final.pt optim.pt... !kill",
+    "the final model of a launched neighbour": f"{saves('x/a.pt 1:y/a.pt')} x/a.pt... 1:y/a.pt 1:y/final.pt !kill 1:!kill",
     "a removed output": f"{saves('model.pt')} !0 9s 1:-model.pt 2:^1 2s 2:model.pt... 2:!kill 1:!1",
     "a result after the first file": f"{saves(PAIR)} model.pt out_1.bin optim.pt... !kill",
     "weights or a result": f"{saves('qz_#.h5 a.pt')} qz_4.h5 a.pt... !kill",
@@ -93,8 +102,10 @@ STAY = {
 
 @table(STAY)
 def test_nothing_moves_without_a_harmless_moment(name):
+    kind = Launched if "seeds" in name or "launched" in name else Story
+
     async def story(cluster):
-        job = (Launched if "seeds" in name else Story)(cluster, node := await cluster.add())
+        job = kind(cluster, node := await cluster.add())
         await job.play(re.sub(r"(( (\d+:)?!\w+)+)$", r" |\1 20s", STAY[name]))
         assert await tree_of(node) == job.wanted
         assert (await status_of(node, "run")).problems
@@ -126,6 +137,7 @@ SAVERS = {
     "fixed names": "qa/w.pt 1:zb/w.cpt.pt 2:m/k.pt",
     "pointers": "qa/step_#/w.pt qa/latest=step_# 1:zb/step_#/w.pt 1:zb/latest=step_# 2:m/step_#/k.pt",
     "in turn": "qa/w.pt 2s 1:zb/v.pt 2s 2:m/k.pt",
+    "a slow critic": "qa/w.pt 7s 1:zb/v.pt 2:m/k.pt",
     "a driver": "1:driver/where.json qa/step_#/w.pt 2:m/step_#/k.pt",
 }
 
