@@ -145,7 +145,9 @@ class _Planner:
             return True
         is_accepted = not save.problem and save.last_ns <= facts.accepted_ns
         if facts.is_requested:
-            return bool(listing.writing) or not (save.is_complete or is_accepted)
+            # The end of `ckptfs run` has waited for model.pt, and the user knows that optim.pt is missing.
+            is_partial = save is self._saves[-1] and self._history.missing_names(save)
+            return bool(listing.writing or is_partial) or not (save.is_complete or is_accepted)
         if save.is_complete or save.checkpoint is not None:
             return False  # it stays whole, whatever a user has edited or deleted since
         is_last = save in self._history.since_complete() and not is_accepted
@@ -155,8 +157,8 @@ class _Planner:
             max((one.mtime_ns for one in history.usual_files(save)), default=0) <= facts.begun_ns
         )
         lacks_rest = has_gone_on and (history.missing_names(save) or history.is_out_of_order(save))
-        is_partial = save.verdict.is_unfinished or lacks_rest
-        is_unfinished = (save.flaw and not save.is_flaw_foreign) or (is_last and is_partial)
+        lacks_end = save.verdict.is_unfinished or lacks_rest
+        is_unfinished = (save.flaw and not save.is_flaw_foreign) or (is_last and lacks_end)
         return bool(is_unfinished) and facts.is_interrupted(save)
 
     def _usual_names(self, save: Save) -> Counter[str]:

@@ -48,6 +48,8 @@ def with_partners(
         theirs = [write for writes in beside.values() for write in writes]
         is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
         is_of_job = _is_of_job(job, other, theirs, parents.get(other.parent or other.id), group_of)
+        # 0/model.pt may be the final model of another run than 1/model.pt.
+        may_be_run = any(one.role in decision.save.kind for one in theirs)
         if not other.ended_ns:
             # The writer of actor/ may hang for long without its critic. A sweep starts its failed trial again.
             may_hang = is_of_job and job.first_end.status == NODE_LOST
@@ -55,7 +57,7 @@ def with_partners(
             is_awaited = (is_part and not _in_sweep(theirs)) or may_hang
             if is_awaited or is_news_due or not (is_wanted or _is_beside(decision.save, theirs)):
                 decision = decision._replace(job=job._replace(awaited=[*job.awaited, other]))
-        elif (is_part or is_of_job) and not other.has_ended_well:
+        elif (is_part and not may_be_run) if other.has_ended_well else (is_part or is_of_job):
             decision = _joined(decision, other, beside)
         elif is_part or not other.has_ended_well:
             if _is_unfinished(other, beside):

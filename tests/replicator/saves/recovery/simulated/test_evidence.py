@@ -47,17 +47,12 @@ def shrunk(own, first="", last="", after_s=20):
 GROWN = f"{saves(ranks(2, SHARD))} !0 1:!0 5s {ranks(4, '<step_3/rank_0.pt')} 9s"
 STORIES = {
     # no mixture
-    "a rank ends well": f"{saves(RANKS)} | {RANKS}... 1s 1:!kill !0",
-    "a rank has ended well before": f"{saves(RANKS)} | model_0.pt !0 1:model_1.pt... 1s 1:!kill",
-    "a slow rank": f"{saves('a_0.pt s.json 2s 1:a_1.pt')} | a_0.pt s.json 2s 1:a_1.pt... 1:!kill !0",
     "actor and critic": f"{saves('actor.pt 1:critic.pt')} | actor.pt 1:critic.pt... 1:!kill 1s !0",
-    "numbered parts": f"{saves('0/a.pt 1:1/a.pt')} | 0/a.pt 1:1/a.pt... 1:!kill 2s !0",
     "a directory for each rank": f"{saves(DIRECTORIES)} | {DIRECTORIES}... 9s 1:!kill !kill",
     "a part whose writer hangs": f"{saves(PARTS)} | {PARTS}... 1:!kill 60s !1",
     "the step file of another process": f"{saves('s.json 1:a.pt')} | s.json 1:a.pt... !kill 1:!kill",
     "the step file of another job": f"{saves('v.pt s.json 0.8s 1:c.pt')} v.pt s.json 0.8s | 1:c.pt... 1:!kill",
     "a status file": f"{saves('s.json 3s s.json 3s s.json 1:a.pt')} s.json | 1:a.pt... 1:!kill",
-    "resumed ranks": f"{resumed(2, 'model_@.pt')} | {RANKS}... 1s 1:!kill !0",
     "a late optimizer": f"{saves('a.pt 2s 1:optim.pt')} | a.pt 2s 1:optim.pt... 1:!kill 1s !kill",
     "an early step file": f"{saves('s.json 3s a.pt', pause_s=30)} | s.json 3s a.pt... !kill",
     "two seeds": f"{saves('seed_0.pt 1:seed_1.pt')} | +seed_0.pt !0 1:seed_1.pt... 1:!kill",
@@ -112,6 +107,14 @@ STORIES = {
     "the tracker of another process": f"{saves(STEP + ' latest=step_#')} {saves(STEP + ' 1:latest=step_#', [4])} !kill",
 }
 # Only habits speak against what follows "|".
+# Only a number tells these ranks from two runs, of which one has finished.
+ENDED_WELL = {
+    "a rank ends well": f"{saves(RANKS)} {RANKS}... 1s 1:!kill !0",
+    "a rank has ended well before": f"{saves(RANKS)} model_0.pt !0 1:model_1.pt... 1s 1:!kill",
+    "a slow rank": f"{saves('a_0.pt s.json 2s 1:a_1.pt')} a_0.pt s.json 2s 1:a_1.pt... 1:!kill !0",
+    "numbered parts": f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt 1:1/a.pt... 1:!kill 2s !0",
+    "resumed ranks": f"{resumed(2, 'model_@.pt')} {RANKS}... 1s 1:!kill !0",
+}
 DOUBTED = {
     "a directory without its rank": f"{saves(DIRECTORIES)} | rank0/a.pt 1s 1:!kill 90s !kill",
     "a moved run": f"{saves('a/x.pt a/y.pt')} !0 1:a>b 1:!0 9s <b/x.pt <b/y.pt 9s | b/x.pt !kill",
@@ -237,6 +240,12 @@ def test_a_trial_of_a_sweep_goes_back_when_it_starts_again(place):
 @pytest.mark.parametrize("name", mostly_long(list(STORIES), *list(STORIES)[::2]))
 def test_the_strongest_evidence_decides(name, place):
     play(STORIES[name], place)
+
+
+@PLACES
+@pytest.mark.parametrize("name", mostly_long(list(ENDED_WELL), *list(ENDED_WELL)[::2]))
+def test_the_weights_of_a_process_that_has_ended_well_stay(name, place):
+    play(ENDED_WELL[name].replace("...", "... |"), place)
 
 
 @PLACES

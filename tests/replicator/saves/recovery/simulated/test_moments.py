@@ -90,7 +90,9 @@ STAY = {
     "a finished stage": f"{saves('ckpt_#.pt')} stage1_final.pt -ckpt_1.pt -ckpt_2.pt -ckpt_3.pt 5s ckpt_4.pt... !kill",
     "a run that has ended well": f"{saves('0/a.pt 1:1/a.pt')} 0/a.pt !0 1s 1:1/a.pt... 1:!kill",
     "a second final model": f"final.pt !0 {saves(PAIR)} model.pt final.pt optim.pt... !kill",
-    "the final model of a launched neighbour": f"{saves('x/a.pt 1:y/a.pt')} x/a.pt... 1:y/a.pt 1:y/final.pt !kill 1:!kill",
+    "the final model of a launched neighbour": f"{saves('x/a.pt 1:y/a.pt')} "
+    "x/a.pt... 1:y/a.pt 1:y/final.pt !kill 1:!kill",
+    "a slow launched critic": f"{saves('x/a.pt 15s 1:y/b.pt', pause_s=25)} x/a.pt 15s 1:y/b.pt... !kill 1:!kill",
     "a removed output": f"{saves('model.pt')} !0 9s 1:-model.pt 2:^1 2s 2:model.pt... 2:!kill 1:!1",
     "a result after the first file": f"{saves(PAIR)} model.pt out_1.bin optim.pt... !kill",
     "weights or a result": f"{saves('qz_#.h5 a.pt')} qz_4.h5 a.pt... !kill",
@@ -133,11 +135,23 @@ def test_a_final_model_stays_and_can_be_rolled_back(words, command, after_s):
     run(story, **ALONE)
 
 
+def test_the_next_job_can_roll_back_a_doubtful_save():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(PAIR)} | model.pt !kill 3s")
+        await node.ask("wait")  # as at the end of `ckptfs run`
+        node.power_off()
+        await cluster.sleep(5000)
+        await (node := await cluster.add()).ask("bring_back", "run/model.pt")
+        assert await tree_of(node) == job.wanted
+
+    run(story, **ALONE)
+
+
 SAVERS = {
     "fixed names": "qa/w.pt 1:zb/w.cpt.pt 2:m/k.pt",
     "pointers": "qa/step_#/w.pt qa/latest=step_# 1:zb/step_#/w.pt 1:zb/latest=step_# 2:m/step_#/k.pt",
     "in turn": "qa/w.pt 2s 1:zb/v.pt 2s 2:m/k.pt",
-    "a slow critic": "qa/w.pt 7s 1:zb/v.pt 2:m/k.pt",
     "a driver": "1:driver/where.json qa/step_#/w.pt 2:m/step_#/k.pt",
 }
 
