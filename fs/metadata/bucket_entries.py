@@ -99,7 +99,7 @@ def stored_parent(store: ObjectStore, objects: ObjectTable, root: Attr, key: str
     its subdirectories.
     """
     if as_directory(store) is not None:
-        # each file has a mode there, and those of root and of nobody belong to the mount's owner
+        # each file has a mode there, and so has each directory that `closed_directory` describes
         return root._replace(mode=DIRECTORY_MODE)
     for path in list(paths_above(key))[1:-1]:
         row = objects.get(path + "/")
@@ -161,6 +161,13 @@ def attr_from_metadata(before: Attr, info: ObjectInfo, target: bytes | None) -> 
         size=info.size,
         version=version if 0 < version < MAX_VERSION else 1,
     )
+
+
+def closed_directory(store: ObjectStore, key: str) -> ObjectInfo | None:
+    """Describes a directory without an object, if a directory store keeps anybody out of it. Raises StoreError."""
+    directory = as_directory(store) if key.endswith("/") else None
+    info = None if directory is None else directory.closed_directory(key)
+    return info and info._replace(etag=NO_ETAG)
 
 
 def read_object(store: ObjectStore, key: str) -> tuple[ObjectInfo, bytes | None]:

@@ -22,6 +22,7 @@ import trio
 from fs.errors import FsError
 from fs.metadata.bucket_entries import (
     Entry,
+    closed_directory,
     listed_directory,
     listed_object,
     parse_page,
@@ -40,6 +41,7 @@ from fs.storage.base import (
     Page,
     StoreError,
     TransferDamaged,
+    as_directory,
 )
 from fs.storage.object_metadata import key_bytes
 from fs.storage.single_flight import WAIT_CAP_S, AccessDenied, RetryingClient, SingleFlight
@@ -245,6 +247,9 @@ class BucketListing:
             await self.read_metadata([parent])
         found = self._state.object_of(ino)
         info, target = (None, None) if found is None else await self.head_object(found.key)
+        if info is None and found is not None and as_directory(self._store) is not None:
+            key = found.key
+            info = await self._ask("asking for", key, lambda: closed_directory(self._store, key))
         if info is not None:
             self._state.set_metadata(ino, info, target)
             return

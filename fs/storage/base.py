@@ -17,6 +17,8 @@ names that are not UTF-8 are written. A key that ends in "/" is a directory. Met
 import errno
 import io
 import os
+import threading
+from collections import OrderedDict
 from collections.abc import Callable, Container, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
@@ -362,6 +364,27 @@ class Lender(Protocol):
         ...
 
 
+class EarlierRights:
+    """The rights that the mount knew for the keys that it is changing, which the store may have changed since."""
+
+    LIMIT = 1024
+
+    def __init__(self) -> None:
+        self._notes: OrderedDict[str, tuple[dict[str, str], bool]] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def note(self, key: str, meta: dict[str, str], *, is_same_file: bool) -> None:
+        with self._lock:
+            self._notes[key] = meta, is_same_file
+            self._notes.move_to_end(key)
+            if len(self._notes) > self.LIMIT:
+                self._notes.popitem(last=False)
+
+    def get(self, key: str) -> tuple[dict[str, str], bool]:
+        """Returns the metadata, which may be empty, and whether the key keeps its file."""
+        return self._notes.get(key, ({}, False))
+
+
 class PlainDirectory(Protocol):
     """The further methods of a store whose objects are the files of a directory.
 
@@ -370,6 +393,7 @@ class PlainDirectory(Protocol):
 
     is_covered: bool
     lender: Lender | None
+    earlier: EarlierRights
 
     def recognize(self, key: str, etag: str, mtime_ns: int) -> None:
         """Gives a file its ETag back, if nothing has changed but its time, which was *mtime_ns*. May read all of it."""
@@ -379,8 +403,8 @@ class PlainDirectory(Protocol):
         """Opens a file for reading. Raises ObjectMissing."""
         ...
 
-    def note_mode(self, key: str, mode: int) -> None:
-        """Records the earlier mode of a plain file that a user has restricted, so that its successor is too."""
+    def closed_directory(self, prefix: str) -> ObjectInfo | None:
+        """Describes a directory that is a user's, or not readable by all, also if it is no object."""
         ...
 
     def set_writable(self, prefix: str, is_writable: bool) -> None:

@@ -104,6 +104,12 @@ def metadata_of(attr: Attr, digests: Digests | None, target: bytes | None = None
     return fields if digests is None else fields | digests_as_metadata(digests)
 
 
+def rights_as_metadata(mode: int, uid: int, gid: int) -> dict[str, str]:
+    """Returns the part of the metadata that has mode, owner and group."""
+    fields = {"mode": f"{stat.S_IMODE(mode):04o}", "uid": str(uid), "gid": str(gid)}
+    return {PREFIX + name: value for name, value in fields.items()}
+
+
 def readers_of(mode: int, *, has_group: bool) -> int:
     """Returns the read bits of a group and of all others, if they may read a file. *has_group*: it is the file's."""
     bits = mode & mode << 2 if stat.S_ISDIR(mode) else mode

@@ -12,12 +12,10 @@ import functools
 import gc
 import json
 import logging
-import math
 import os
 import signal
 import socket
 import sqlite3
-import stat
 import sys
 import time
 from collections.abc import Callable
@@ -28,7 +26,7 @@ import msgspec
 import pyfuse3
 import trio
 
-from fs.errors import CkptfsError, CodedError, FsError, IndexDamaged
+from fs.errors import CkptfsError, CodedError, IndexDamaged
 from fs.fuse.first_looks import FirstLooks
 from fs.fuse.kernel_state import KernelState
 from fs.fuse.lone_operations import LoneOps
@@ -39,17 +37,16 @@ from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
 from fs.syscalls import exit_with_parent
 from fs.threads import run_in_thread
-from fs.types import ROOT_INO, Change, Op
 from fs.writers.recording import RecordingVfs
 from mount.config.settings import Settings
 from mount.control.server import ControlServer
 from mount.daemon.last_drain import LastDrain
+from mount.daemon.store_rights import StoreRights
 from mount.monitoring import log_format
 from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
 from mount.node.reports.unowned import log_unowned
-from mount.node.store import root_like_store
 from mount.system.shared_state import KERNEL_FILE
 from mount.upgrade.takeover import record_formats, require_same_formats
 from replicator.cluster.names.kept_directories import keep_node_ids
@@ -61,7 +58,6 @@ SWEEP_PERIOD_S = 5.0
 GC_THRESHOLDS = 700, 1, 1_000_000  # many short collections, and no full ones except in `_sweep`
 GC_PERIOD_S, GC_LONG_PERIOD_S = 10.0, 3600.0
 MANY_CHANGES = 5000  # a full collection then takes more than 10 ms
-SET_ROOT_TIMEOUT_S = 10.0
 MAX_WAITING = 4096  # concurrent requests that wait for other nodes or the store, such as fsync
 
 
@@ -153,19 +149,19 @@ async def _serve(
     earlier: KernelState | None,
 ) -> None:
     vfs, resources = node.vfs, node.core.resources
-    run_dir = Path(arguments["run_dir"])
+    run_dir, rights = Path(arguments["run_dir"]), StoreRights(node, arguments["root"])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(link.serve, node, last_drain)
         await nursery.start(session.run)
         if resources.fresh and node.cluster is None:  # objects of other programs inherit from it
-            await _set_root(node, arguments["root"])
+            await rights.set_root()
         try:
             await node.start(nursery)
         except CkptfsError as error:
             link.send(type="failed", error=str(error))
             os._exit(1)
         if resources.fresh and node.cluster is not None:
-            await _set_root(node, arguments["root"])
+            await rights.set_root()
         if earlier is not None:
             names = node.require_cluster().names
             await keep_node_ids(names.metadata, earlier.directories, resources.on_progress)
@@ -181,6 +177,7 @@ async def _serve(
             nursery.start_soon(MetricsServer(node, run_dir).serve)
         nursery.start_soon(_report_serving, session, link)
         nursery.start_soon(_sweep, node, run_dir)
+        nursery.start_soon(rights.run)
         nursery.start_soon(vfs.writing.run)
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
@@ -191,21 +188,6 @@ async def _serve(
             await trio.sleep_forever()  # the supervisor sends "drain" and "leave"
         await node.leave()
         nursery.cancel_scope.cancel()
-
-
-async def _set_root(node: Node, configured: dict[str, int]) -> None:
-    """Sets mode and owner of the root directory as configured."""
-    vfs, is_patient = node.vfs, math.isinf(node.core.resources.patience.give_up_s)
-    wanted = await root_like_store(node.store, vfs.getattr(ROOT_INO), configured)
-    attr = vfs.getattr(ROOT_INO)
-    current = {"mode": stat.S_IMODE(attr.mode), "uid": attr.uid, "gid": attr.gid}
-    if wanted.items() <= current.items():
-        return
-    try:
-        with trio.fail_after(math.inf if is_patient else SET_ROOT_TIMEOUT_S):
-            await vfs.setattr(ROOT_INO, Change(**wanted), Op(0, 0))
-    except (FsError, trio.TooSlowError) as error:
-        log.error("cannot set the mode and owner of the root directory: %s", error)
 
 
 async def _report_serving(session: Session, link: SupervisorLink) -> None:

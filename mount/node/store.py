@@ -2,12 +2,8 @@
 
 import contextlib
 import logging
-import math
-import stat
 import time
 from collections.abc import Callable
-
-import trio
 
 from fs.safety_times import LOOK_S
 from fs.storage.base import (
@@ -16,19 +12,13 @@ from fs.storage.base import (
     ObjectStore,
     StoreError,
     StoreRefused,
-    as_directory,
 )
-from fs.storage.local_ids import is_real_root, local_gid
 from fs.storage.owner import OwnerUnknown, require_known_format
 from fs.storage.ownership import OwnedStore, Ownership
 from fs.storage.retry import until_answered
-from fs.threads import run_in_thread
-from fs.types import Attr
 from mount.node.resources import Resources, StoreClaim
 
 log = logging.getLogger("ckptfs.tier")
-
-STATUS_TIMEOUT_S = 10.0
 
 
 def check_for_uploads(resources: Resources, store: ObjectStore) -> bool:
@@ -59,24 +49,6 @@ def read_owner(store: ObjectStore) -> bytes:
     with contextlib.suppress(StoreError):
         return bytes(store.read(OWNER_KEY, OWNER_BYTES)[0])
     return b""
-
-
-async def root_like_store(
-    store: ObjectStore | None, root: Attr, configured: dict[str, int]
-) -> dict[str, int]:
-    """Returns the attributes for the mount's *root*, so that new files get the group that the store would give them."""
-    directory, top = None if store is None else as_directory(store), None
-    if directory is not None and "gid" not in configured:
-        # without an answer, all files of a job would get another group than in the bare directory
-        timeout_s = math.inf if directory.is_covered else STATUS_TIMEOUT_S
-        with contextlib.suppress(StoreError), trio.move_on_after(timeout_s):
-            top = await run_in_thread(directory.status, "", abandon_on_cancel=True)
-    if top is None or (is_real_root() and not top.st_mode & stat.S_ISGID):
-        return configured
-    # who may write in root's mount is for its own settings to say
-    mode = stat.S_IMODE(root.mode if is_real_root() else top.st_mode | stat.S_IRWXU)
-    mode = configured.get("mode", mode) | top.st_mode & stat.S_ISGID
-    return configured | {"mode": mode, "gid": local_gid(top.st_gid)}
 
 
 def claim_store(

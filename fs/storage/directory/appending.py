@@ -15,14 +15,15 @@ import xxhash
 
 from fs.storage.base import PIECE_BYTES, AppendedBeside, BodyReader, CannotAppend, Meta, ObjectInfo
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests
-from fs.storage.directory.atomic_files import apply_changes, write_all
+from fs.storage.directory.acls import if_permitted
+from fs.storage.directory.atomic_files import write_all
 from fs.storage.directory.attributes import (
     AttributeTable,
     ObjectAttributes,
     object_info,
     version_of,
 )
-from fs.storage.directory.permissions import if_permitted
+from fs.storage.directory.permissions import apply_changes
 from fs.storage.directory.tree import descriptor
 from fs.storage.long_tail import LongTail
 from fs.storage.object_metadata import parse_metadata

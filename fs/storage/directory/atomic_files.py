@@ -28,6 +28,7 @@ from fs.storage.base import (
     TransferDamaged,
 )
 from fs.storage.directory import permissions
+from fs.storage.directory.acls import if_permitted
 from fs.storage.directory.attributes import (
     AttributeTable,
     ObjectAttributes,
@@ -38,7 +39,6 @@ from fs.storage.directory.attributes import (
     version_of,
 )
 from fs.storage.directory.directories import STAGING, Directories
-from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, if_permitted, read_acl
 from fs.storage.directory.tree import (
     MISSING,
     NO_SYMLINK,
@@ -48,14 +48,15 @@ from fs.storage.directory.tree import (
     is_record,
     sync_parent,
 )
-from fs.storage.local_ids import local_gid
-from fs.storage.object_metadata import ALL_READERS, parse_metadata
+from fs.storage.local_ids import is_real_root, local_gid
+from fs.storage.object_metadata import ALL_READERS, ObjectMeta, parse_metadata
 from fs.syscalls import copy_file_range, memfd_create
 
 COPY_BYTES = 64 << 20
 PUBLISH_ATTEMPTS = 10
 LOCK_WAIT_S, LOCK_POLL_S = 5.0, 0.01
 NEW_FILE = os.O_RDWR | os.O_CREAT | os.O_EXCL
+_NO_PREDECESSOR = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EACCES, errno.EPERM
 
 
 class AtomicFiles:
@@ -112,34 +113,50 @@ class AtomicFiles:
         with self._directories.staged(key) as path, descriptor(path, NEW_FILE, mode) as fd:
             yield fd, path
 
-    def finish(self, fd: int, temporary: bytes, key: str, meta: Meta, etag: str = "") -> str:
-        """Sets time, owner, mode and attributes of a temporary file. Returns its ETag."""
+    def finish(
+        self,
+        fd: int,
+        temporary: bytes,
+        key: str,
+        meta: Meta,
+        etag: str = "",
+        original: tuple[int, str] | None = None,
+    ) -> str:
+        """Sets time, owner, mode and attributes of a temporary file. Returns its ETag.
+
+        *original*: descriptor and key of the file that it is a copy of.
+        """
         wanted = parse_metadata(dict(meta), -1)
         if wanted.mtime_ns is not None:
             os.utime(fd, ns=(time.time_ns(), wanted.mtime_ns))  # sites purge by the access time
         if is_record(key):
             self._tree.share(fd, _record_mode(meta))
-        else:
-            is_kept, revoked = self._inherit(fd, key, wanted.mode)
-            permissions.set_owner(fd, wanted)
-            mode = 0o600 if wanted.mode is None else wanted.mode
-            if not is_kept:
-                mode &= ~stat.S_IRWXG
-            has_acl = read_acl(os.path.dirname(temporary), DEFAULT_ACL)
-            if not (has_acl and permissions.is_from_umask(mode, is_directory=False)):
-                permissions.set_mode(fd, mode)
-            if revoked:
-                permissions.set_mode(fd, os.fstat(fd).st_mode & ~revoked)
+        elif not self._inherit(fd, key, wanted, original):
+            permissions.set_like_new(fd, os.path.dirname(temporary), wanted)
         return self._record(fd, key, meta, etag or secrets.token_hex(16))
 
-    def _inherit(self, fd: int, key: str, mode: int | None) -> tuple[bool, int]:
-        """Passes group and ACL of an overwritten file on. Returns whether the ACL is kept, and the revoked rights."""
-        is_kept, revoked = True, 0
-        with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as old:
-            with contextlib.suppress(OSError):
-                is_kept = _keep_acl(old, fd)
-            revoked = self._attributes.revoked(old, key, mode)
-        return is_kept, revoked
+    def _inherit(
+        self, fd: int, key: str, wanted: ObjectMeta, original: tuple[int, str] | None
+    ) -> bool:
+        """Gives a file the rights of its original, or of the file that it overwrites. Returns False without either."""
+        with contextlib.ExitStack() as stack:
+            if original is not None:
+                old, key = original
+            else:
+                try:
+                    old = stack.enter_context(
+                        descriptor(stack.enter_context(self._tree.entry(key)))
+                    )
+                except OSError as error:
+                    if error.errno not in _NO_PREDECESSOR:
+                        raise
+                    return False
+            if (known := self._attributes.known(old, key)) is None:
+                return False
+            if is_real_root() and not original and wanted.uid not in (known[0].uid, known[1].uid):
+                return False  # another user has replaced it
+            permissions.set_like_old(fd, old, wanted, known, is_copy=original is not None)
+            return True
 
     def _record(self, target: int | bytes, key: str, meta: Meta, etag: str) -> str:
         """Saves the attributes of a key's next file. Those of its present file stay valid. Returns *etag*."""
@@ -172,10 +189,10 @@ class AtomicFiles:
                 raise
             # the key is on another filesystem than the hidden folder, or has another project quota
             with self._directories.staged_beside(key) as path:
-                self._duplicate(temporary, path, key)
+                self._duplicate(temporary, path, key, is_copy=bool(source))
                 self._rename(path, key, expect, source, sync)
 
-    def _duplicate(self, finished: bytes, path: bytes, key: str) -> None:
+    def _duplicate(self, finished: bytes, path: bytes, key: str, *, is_copy: bool) -> None:
         """Copies a finished file or symlink, with its ETag."""
         status = os.lstat(finished)
         recorded = self._attributes.load(finished, key, status)
@@ -187,7 +204,8 @@ class AtomicFiles:
             return
         with descriptor(finished) as original, descriptor(path, NEW_FILE, 0o666) as fd:
             copy_all(original, fd, status.st_size)
-            self.finish(fd, path, key, recorded.meta, recorded.etag)
+            model = (original, key) if is_copy else None
+            self.finish(fd, path, key, recorded.meta, recorded.etag, model)
             os.fsync(fd)
 
     def _rename(
@@ -302,7 +320,7 @@ class AtomicFiles:
             ):
                 return False
             self._directories.require(key, expect)
-            apply_changes(fd, (recorded or source).meta, meta)
+            permissions.apply_changes(fd, (recorded or source).meta, meta)
             self._record(fd, key, meta, source.etag)
             self.publish(path, key, expect, source.key)
             return True
@@ -311,9 +329,10 @@ class AtomicFiles:
         """Changes the metadata of an object in place. Readers see either the old or the new metadata."""
         key, status = info.key, os.fstat(fd)
         recorded = self._attributes.load(fd, key, status)
-        # after `touch`, a mode that a default ACL or a user has set in the store stays
-        before = info if recorded is None or has_time(info, meta) else recorded
-        apply_changes(fd, before.meta, meta)
+        # A mode or a group that a default ACL or a user has set in the store stays, unless the mount sets its own.
+        before = self._attributes.earlier.get(key)[0] or (recorded or info).meta
+        is_repeated = has_time(info, meta) and permissions.are_alike(before, meta)
+        permissions.apply_changes(fd, info.meta if is_repeated else before, meta)
         mtime_ns = parse_metadata(dict(meta), -1).mtime_ns
         times = {status.st_mtime_ns}
         if mtime_ns is not None and not has_time(info, meta):
@@ -340,15 +359,6 @@ class AtomicFiles:
                 self._directories.prune(path, key)
 
 
-def _keep_acl(old: int, fd: int) -> bool:
-    status = os.fstat(old)
-    is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.fstat(fd).st_uid
-    if is_own and status.st_gid == os.getegid() != os.fstat(fd).st_gid:
-        with if_permitted():  # in a container, set_owner takes any other group for this one
-            os.fchown(fd, -1, status.st_gid)
-    return not (is_own and read_acl(old, ACCESS_ACL)) or permissions.copy_acls(old, fd)
-
-
 def _link(temporary: bytes, path: bytes) -> bool:
     """Gives a file a name in a new directory. For a rename between directories, Lustre takes a global lock."""
     with contextlib.suppress(OSError):
@@ -365,15 +375,6 @@ def has_time(info: ObjectInfo, meta: Meta) -> bool:
     """Returns whether an object has the modification time in *meta*."""
     old_ns, new_ns = (parse_metadata(dict(fields), -1).mtime_ns for fields in (info.meta, meta))
     return new_ns == (info.modified_ns if old_ns is None else old_ns)
-
-
-def apply_changes(fd: int, before: Meta, meta: Meta) -> None:
-    """Sets owner and mode of an existing file, where *meta* differ from *before*."""
-    old, new = (parse_metadata(dict(fields), -1) for fields in (before, meta))
-    if (old.uid, old.gid) != (new.uid, new.gid):
-        permissions.set_owner(fd, new)
-    if new.mode is not None and new.mode != old.mode:
-        permissions.set_mode(fd, new.mode)
 
 
 def write_all(

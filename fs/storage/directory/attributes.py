@@ -6,7 +6,7 @@ Invariants:
   (`cp -a`, `rsync -aX`) keep the metadata.
 - They are in the extended attribute `user.ckptfs.meta`. Where the filesystem has none, or too little space for them,
   they are in a sidecar file below the hidden directory, named after a hash of the key.
-- Mode and group of the file itself come before those in its attributes: a user may have changed them in the store.
+- Owner, group and mode of the file itself come before those in its attributes: a user may have changed them.
 """
 
 import contextlib
@@ -19,17 +19,18 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from fs.storage.base import HIDDEN, Move, ObjectInfo
-from fs.storage.directory.permissions import if_permitted, stored_mode
+from fs.storage.base import HIDDEN, EarlierRights, Move, ObjectInfo
+from fs.storage.directory.acls import if_permitted
+from fs.storage.directory.permissions import shown_mode, stored_mode
 from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden, is_record, last_name
-from fs.storage.local_ids import is_real_root, local_gid
-from fs.storage.object_metadata import PREFIX, SYMLINK, parse_metadata
+from fs.storage.local_ids import OVERFLOW_ID, is_real_root, local_gid
+from fs.storage.object_metadata import PREFIX, SYMLINK, ObjectMeta, is_symlink, parse_metadata
 
 XATTR = b"user.ckptfs.meta"
 MAX_RECORD_BYTES = 1 << 20
 PLAIN_DIRECTORY = "plain-directory"  # its ETag, which must not change with its entries
 APPEND_NS = 600 * 10**9  # a write that is later than this is no part of an append
-_NO_USERS = 0, 65534  # root, also where NFS squashes it
+_NO_USERS = 0, OVERFLOW_ID  # root, also where NFS squashes it
 _CANNOT_STORE = frozenset(
     (
         errno.ENOTSUP,
@@ -131,12 +132,11 @@ def _mode_text(status: os.stat_result) -> str:
 
 
 def _plain_meta(status: os.stat_result) -> dict[str, str]:
-    """Returns the metadata of a plain object. Without an owner, it belongs to the owner of the mount."""
+    """Returns the metadata of a plain object. In a user's mount, it belongs to that user."""
     meta = {PREFIX + "mode": _mode_text(status)}
-    is_private = not status.st_mode & stat.S_IROTH
-    if is_real_root() and (is_private or status.st_uid not in _NO_USERS):
+    if is_real_root():
         meta[PREFIX + "uid"] = str(status.st_uid)
-    if is_private or status.st_gid not in _NO_USERS:
+    if is_real_root() or not status.st_mode & stat.S_IROTH or status.st_gid not in _NO_USERS:
         meta[PREFIX + "gid"] = str(local_gid(status.st_gid))
     return meta
 
@@ -168,6 +168,7 @@ class AttributeTable:
     def __init__(self, tree: Tree, *, use_xattrs: bool = True) -> None:
         self._tree = tree
         self._use_xattrs = use_xattrs
+        self.earlier = EarlierRights()
 
     def save(self, target: int | bytes, key: str, attributes: ObjectAttributes) -> None:
         """Stores the attributes of an open file, or of the symlink at a path, which is or becomes the object *key*."""
@@ -228,13 +229,40 @@ class AttributeTable:
         )
         return _decode(self._read(key, exact) or self._read(key, rounded))
 
-    def revoked(self, fd: int, key: str, mode: int | None) -> int:
-        """Returns the rights that a user has taken from others in the store, if the mount still has the old *mode*."""
+    def shown(self, fd: int, info: ObjectInfo) -> ObjectInfo:
+        """Returns an open object with attributes that grant nobody more than the store does."""
+        if is_record(info.key) or is_symlink(info.meta):
+            return info
+        status, meta = os.fstat(fd), dict(info.meta)
+        if (mode := shown_mode(fd)) != stat.S_IMODE(status.st_mode):
+            meta[PREFIX + "mode"] = f"{mode & (0o3777 if info.key.endswith('/') else 0o777):04o}"
+        is_given_away = meta.get(PREFIX + "uid") not in (None, str(status.st_uid))
+        if is_given_away and is_real_root() and not self._stands_for_all(status.st_uid):
+            meta[PREFIX + "uid"], meta[PREFIX + "gid"] = str(status.st_uid), str(status.st_gid)
+        return info._replace(meta=meta)
+
+    def _stands_for_all(self, uid: int) -> bool:
+        """Returns whether the filesystem gives all of root's files to one user, whatever root asks for."""
+        with contextlib.suppress(*MISSING):
+            hidden = os.lstat(os.path.join(self._tree.root, HIDDEN.encode()))
+            # Root's hidden folder is private. NFS can squash its owner, and CIFS can ignore its mode.
+            is_private = not hidden.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+            if uid == hidden.st_uid and is_private == bool(uid):
+                return True
+        return uid == OVERFLOW_ID
+
+    def known(self, fd: int, key: str) -> tuple[ObjectMeta, ObjectMeta] | None:
+        """Returns the attributes that the mount may have known for an open object, and those that mean no change."""
         status = os.fstat(fd)
         recorded = self.load(fd, key, status)
-        if mode is None or recorded is None or parse_metadata(recorded.meta, -1).mode != mode:
-            return 0
-        return mode & ~status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+        if (info := object_info(key, status, recorded)) is None:
+            return None
+        shown = parse_metadata(self.shown(fd, info).meta, -1)
+        earlier, is_same_file = self.earlier.get(key)
+        if earlier and is_same_file:
+            return shown, parse_metadata(earlier, -1)
+        meta = earlier or (recorded and recorded.meta)
+        return parse_metadata(meta, -1) if meta else shown, shown
 
     def describe(self, path: bytes, key: str) -> ObjectInfo | None:
         """Describes the entry at a path without opening it; None if it is not the object *key*."""

@@ -25,8 +25,9 @@ from fs.storage.base import (
     require_etag,
 )
 from fs.storage.directory import permissions
+from fs.storage.directory.acls import DEFAULT_ACL, if_permitted, read_acl
 from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, version_of
-from fs.storage.directory.permissions import DEFAULT_ACL, if_permitted, inherit_alike, read_acl
+from fs.storage.directory.permissions import inherit_alike
 from fs.storage.directory.tree import (
     MISSING,
     Tree,
@@ -81,32 +82,35 @@ class Directories:
             self._attributes.save(fd, key, ObjectAttributes(ABSENT, {}, 0, (), os.fstat(fd).st_ino))
 
     def put(
-        self, key: str, meta: Meta, expect: str | None, model: int | None = None, revoked: int = 0
+        self, key: str, meta: Meta, expect: str | None, model: tuple[int, str] | None = None
     ) -> str:
         """Creates a directory as an object, or replaces its metadata. Returns its ETag.
 
-        *model*: the same directory under its old name, which has its ACLs. *revoked*: rights that it does not get.
+        *model*: descriptor and key of the same directory under its old name.
         """
         wanted, etag = parse_metadata(dict(meta), 0), secrets.token_hex(16)
         with self.lock:
             self.require(key, expect)
             if model is not None:
-                self._make_like(model, key)
+                self._make_like(model[0], key)
             with (
                 self._tree.directory(key, self.make_implicit) as path,
                 descriptor(path + b".", os.O_DIRECTORY) as fd,
             ):
                 before = os.fstat(fd)
                 recorded = self._attributes.load(fd, key, before)
-                is_like_model = True
-                if model is not None:
-                    permissions.set_mode(fd, os.fstat(model).st_mode)
-                    is_like_model = permissions.copy_acls(model, fd)
-                permissions.set_owner(fd, wanted)
-                if wanted.mode is not None and not is_like_model:
-                    permissions.set_mode(fd, wanted.mode & ~revoked & ~stat.S_IRWXG)
-                elif wanted.mode is not None and not _follows_acl(fd, wanted.mode, recorded):
-                    permissions.set_mode(fd, wanted.mode & ~revoked)
+                # a directory that has just been made is implicit, and has none of the earlier rights
+                is_object = not recorded or recorded.implicit is None
+                earlier = self._attributes.earlier.get(key)[0] if is_object else {}
+                if model is not None and (known := self._attributes.known(*model)):
+                    permissions.set_like_old(fd, model[0], wanted, known, is_copy=True)
+                elif earlier and not permissions.are_alike(earlier, meta):
+                    # the other attributes may have been changed in the store
+                    permissions.apply_changes(fd, earlier, meta)
+                else:
+                    permissions.set_owner(fd, wanted)
+                    if wanted.mode is not None and not _follows_acl(fd, wanted.mode, recorded):
+                        permissions.change_mode(fd, wanted.mode)
                 self._attributes.save(fd, key, ObjectAttributes(etag, dict(meta), 0, ()))
                 if _access(os.fstat(fd)) != _access(before):
                     os.fsync(fd)

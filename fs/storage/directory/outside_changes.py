@@ -16,12 +16,12 @@ from fs.storage.base import ObjectInfo
 from fs.storage.directory.appending import has_checksums
 from fs.storage.directory.attributes import (
     AttributeTable,
-    ObjectAttributes,
     object_info,
     version_of,
 )
+from fs.storage.directory.permissions import shown_mode
 from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden
-from fs.storage.local_ids import is_real_root
+from fs.storage.local_ids import OVERFLOW_ID, is_real_root, serves_others
 from fs.storage.object_metadata import PREFIX, parse_metadata
 
 NAME_BYTES = 190  # of the original name, in that of a losing version
@@ -59,18 +59,18 @@ class OutsideChanges:
                 if digests is not None and has_checksums(fd, unknown, b"", digests):
                     self._attributes.save(fd, key, replace(old, mtimes_ns=(status.st_mtime_ns,)))
 
-    def note_mode(self, key: str, mode: int) -> None:
-        """Gives a plain file attributes with its earlier mode, from which `AttributeTable.revoked` tells a chmod."""
-        with contextlib.suppress(*MISSING), self._tree.entry(key) as path:
-            now = os.lstat(path).st_mode
-            if not (stat.S_ISREG(now) and mode & ~now & (stat.S_IRWXG | stat.S_IRWXO)):
-                return
-            with descriptor(path) as fd:
-                info = object_info(key, status := os.fstat(fd), None)
-                if info is not None and not self._attributes.load(fd, key, status):
-                    meta = info.meta | {PREFIX + "mode": f"{stat.S_IMODE(mode):04o}"}
-                    noted = ObjectAttributes(info.etag, meta, info.size, (status.st_mtime_ns,))
-                    self._attributes.save(fd, key, noted)
+    def closed_directory(self, prefix: str) -> ObjectInfo | None:
+        """Implements fs.storage.base.PlainDirectory."""
+        with (
+            contextlib.suppress(*MISSING, PermissionError),
+            self._tree.directory(prefix) as path,
+            descriptor(path + b".", os.O_DIRECTORY) as fd,
+        ):
+            info = object_info(prefix, status := os.fstat(fd), None)
+            is_public = shown_mode(fd) & 0o055 == 0o055 and status.st_uid in (0, OVERFLOW_ID)
+            if info is not None and serves_others() and not is_public:
+                return self._attributes.shown(fd, info)
+        return None
 
     def keep_beside(self, key: str) -> str:
         """Gives a file a hidden second name, and returns that. The file of another user may lose its first one."""

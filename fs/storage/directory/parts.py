@@ -40,7 +40,8 @@ from fs.storage.cancellation import stop_if_cancelled
 from fs.storage.directory.atomic_files import write_all
 from fs.storage.directory.attributes import MAX_RECORD_BYTES
 from fs.storage.directory.directories import Directories
-from fs.storage.directory.permissions import copy_acls, if_permitted, set_mode
+from fs.storage.directory.permissions import mode_for_any_group, set_mode
+from fs.storage.directory.succession import pass_on
 from fs.storage.directory.tree import MISSING, Tree, descriptor
 from fs.storage.object_metadata import parse_metadata
 from fs.syscalls import cached_fstat
@@ -149,10 +150,8 @@ class MultipartFiles:
             except OSError:  # no hard links here
                 return False
             with descriptor(link) as fd:
-                with if_permitted():
-                    os.fchown(fd, -1, os.fstat(copy).st_gid)
-                mode = os.fstat(copy).st_mode
-                set_mode(fd, mode if copy_acls(copy, fd) else mode & ~stat.S_IRWXG)
+                mode, is_alike = os.fstat(copy).st_mode, pass_on(copy, fd, from_anybody=True)
+                set_mode(fd, mode if is_alike else mode_for_any_group(copy, mode))
                 os.fdatasync(fd)
                 open(upload + b"lent-%d" % os.fstat(fd).st_ino, "wb").close()
             os.replace(link, upload + b"data")

@@ -44,7 +44,6 @@ from fs.storage.cancellation import next_step
 from fs.storage.directory.appending import append_in_place
 from fs.storage.directory.atomic_files import (
     AtomicFiles,
-    apply_changes,
     copy_all,
     has_time,
     write_all,
@@ -55,7 +54,7 @@ from fs.storage.directory.listing import SCRATCH, DirectoryListing
 from fs.storage.directory.open_object import OpenObject
 from fs.storage.directory.outside_changes import OutsideChanges, is_foreign
 from fs.storage.directory.parts import MultipartFiles
-from fs.storage.directory.permissions import copy_acls
+from fs.storage.directory.permissions import apply_changes
 from fs.storage.directory.renames import Renames
 from fs.storage.directory.shared_logs import SharedLogs, is_mixed
 from fs.storage.directory.shared_syncs import SharedSyncs
@@ -87,6 +86,7 @@ class DirectoryStore:
         self._shared_logs = SharedLogs(attributes)
         self._syncs = SharedSyncs()
         self._listing = DirectoryListing(tree, attributes)
+        self.earlier = attributes.earlier
         self.updates = UpdatedFiles(tree)
         self.limits = Limits(
             min_part_bytes=1,
@@ -150,8 +150,8 @@ class DirectoryStore:
     def head(self, key: str) -> ObjectInfo:
         with self._errors("reading the metadata of", key):
             try:
-                with self._files.opened(key) as (_, info):
-                    return info
+                with self._files.opened(key) as (fd, info):
+                    return self._attributes.shown(fd, info)
             except PermissionError:
                 if (private := self._outside.describe_private(key)) is None:
                     raise
@@ -209,8 +209,7 @@ class DirectoryStore:
             _expect(info.etag, etag)
             meta = {**foreign_metadata(info.meta), **meta}
             if source.endswith("/") and key.endswith("/"):
-                revoked = self._attributes.revoked(fd, source, parse_metadata(meta, 0).mode)
-                return self._directories.put(key, meta, expect, fd, revoked)
+                return self._directories.put(key, meta, expect, (fd, source))
             if key.endswith("/") or is_symlink(meta) or is_symlink(info.meta):
                 return self._put(key, os.pread(fd, info.size, 0), meta, expect)
             if self._copy_in_place(fd, info, key, meta, expect):
@@ -222,8 +221,7 @@ class DirectoryStore:
     ) -> str:
         with self._files.new_file(key, meta) as (target, temporary):
             copy_all(fd, target, source.size)
-            copy_acls(fd, target)
-            etag = self._files.finish(target, temporary, key, meta, etag)
+            etag = self._files.finish(target, temporary, key, meta, etag, (fd, source.key))
             os.fsync(target)
             self._files.publish(temporary, key, expect, source.key)
             return etag
@@ -317,9 +315,9 @@ class DirectoryStore:
         with self._errors("changing the mode of", prefix):
             self._directories.set_writable(prefix, is_writable)
 
-    def note_mode(self, key: str, mode: int) -> None:
-        with self._errors("reading", key), contextlib.suppress(PermissionError):
-            self._outside.note_mode(key, mode)
+    def closed_directory(self, prefix: str) -> ObjectInfo | None:
+        with self._errors("reading", prefix):
+            return self._outside.closed_directory(prefix)
 
     def keep_beside(self, key: str) -> str:
         with self._errors("keeping a copy of", key):

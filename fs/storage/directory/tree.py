@@ -25,7 +25,8 @@ from fs.storage.base import (
     StoreFailed,
     StoreRefused,
 )
-from fs.storage.directory.permissions import if_permitted, set_mode
+from fs.storage.directory.acls import ACCESS_ACL, if_permitted, least_mode, read_acl
+from fs.storage.directory.permissions import set_mode
 from fs.storage.directory.share_check import require_share
 from fs.storage.local_ids import is_real_root
 from fs.storage.nested_stores import prefixes_above
@@ -141,6 +142,8 @@ class Tree:
         if not is_real_root():
             top = os.stat(self.root).st_mode
             with descriptor(path, os.O_DIRECTORY) as fd:
+                if not read_acl(fd, ACCESS_ACL):
+                    top = least_mode(self.root, top)
                 self.share(fd, top & (0o2755 if top & stat.S_ISVTX else 0o2775))
 
     def share(self, fd: int, mode: int) -> None:
@@ -155,14 +158,15 @@ class Tree:
 
     def readers(self, key: str, *files: os.stat_result) -> int:
         """Returns the read bits of those who may read the existing directories above a key, and *files*."""
-        statuses = list(files)
+        modes = [(status.st_mode, status.st_gid) for status in files]
         with contextlib.suppress(*MISSING):
             for prefix in prefixes_above(parent_of(key)):
                 with self.directory(prefix) as path:
-                    statuses.append(os.stat(path))
+                    status = os.stat(path)
+                    modes.append((least_mode(path, status.st_mode), status.st_gid))
         bits, gid = ALL_READERS, os.stat(self.root).st_gid
-        for status in statuses:
-            bits &= readers_of(status.st_mode, has_group=status.st_gid == gid)
+        for mode, group in modes:
+            bits &= readers_of(mode, has_group=group == gid)
         return bits
 
 

@@ -11,11 +11,13 @@ import contextlib
 import os
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from fs import presence
 from fs.errors import CkptfsError
-from mount.system import mounts, namespaces, nvidia
+from fs.storage.directory.succession import process_outside
+from mount.system import forks, mounts, namespaces, nvidia
 
 
 class JobView:
@@ -29,7 +31,7 @@ class JobView:
         # files lose their paths, and Apptainer does not find its installation.
         self._sender, self._holder = socket.socketpair()
 
-    def prepare_daemons(self) -> None:
+    def prepare_daemons(self, *, has_directory: bool) -> None:
         """Moves this process into a user namespace if the job needs one. Raises CkptfsError, OSError."""
         identity, need = namespaces.true_identity(), ""
         if why := namespaces.why_no_mount():
@@ -40,7 +42,9 @@ class JobView:
             return  # a mapped root can also mount where it is
         nvidia.load_driver()
         try:
-            namespaces.enter(identity)
+            outside = process_outside(partial(forks.set_command_line, ["ckptfs-groups"]))
+            with outside if has_directory else contextlib.nullcontext():
+                namespaces.enter(identity)
         except namespaces.NamespaceRefused as error:
             raise CkptfsError(f"{need or 'cannot mount'}, and {error}") from error
         if identity.uid != 0:  # the programs of root get all capabilities

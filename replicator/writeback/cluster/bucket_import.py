@@ -29,6 +29,7 @@ from fs.metadata.bucket_entries import (
     NO_ETAG,
     attr_from_listing,
     attr_from_metadata,
+    closed_directory,
     listed_object,
     path_of_key,
     read_object,
@@ -311,6 +312,10 @@ class Importer:
     async def _create(self, found: list[_Object]) -> None:
         """Creates inodes level by level, so that each parent exists before its entries."""
         wanted = {each.parts: each for each in (*self._parents(found), *found)}
+        for each in list(wanted.values()) if as_directory(self._store) is not None else ():
+            describe = functools.partial(closed_directory, self._store, each.info.key)
+            if each.info.etag == NO_ETAG and (info := await self._ask(describe)):
+                wanted[each.parts] = each._replace(info=info)
         by_depth = sorted(wanted.values(), key=_depth)
         for _, level in itertools.groupby(by_depth, _depth):
             while batch := list(itertools.islice(level, ENTRIES_AT_ONCE)):

@@ -24,6 +24,7 @@ from fs.errors import CkptfsError
 from fs.metadata.bucket_entries import (
     attr_from_listing,
     attr_from_metadata,
+    closed_directory,
     listed_directory,
     listed_object,
     path_of_key,
@@ -65,7 +66,8 @@ def read_arrival(store: ObjectStore, key: str, parent: Attr) -> Arrival | None:
     except ObjectMissing:
         if not (key.endswith("/") and store.list(key, deep=True).objects):
             return None
-        info, target = ObjectInfo(*listed_directory(key)[:3], time.time_ns(), {}), None
+        unknown = ObjectInfo(*listed_directory(key)[:3], time.time_ns(), {})
+        info, target = closed_directory(store, key) or unknown, None
     listed = attr_from_listing(listed_object(key, info), parent, 0)
     return Arrival(info, attr_from_metadata(listed, info, target), target)
 

@@ -700,7 +700,7 @@ def test_file_is_uploaded_while_its_old_version_is_open(nodes: NodeMaker, store:
 
 
 def test_no_node_shows_private_file_names_to_other_users(nodes: NodeMaker) -> None:
-    mounts = [nodes.add(name) for name in "ab"]
+    mounts = [nodes.add(name, "--mode", "755") for name in "ab"]  # the store is private
     (mounts[0].path / "private").mkdir(0o700)
     wait_durable(mounts[0])
     for mount in mounts:

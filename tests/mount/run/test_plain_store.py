@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from fs.storage.base import HIDDEN
-from fs.storage.directory.permissions import ACCESS_ACL, DEFAULT_ACL, read_acl
+from fs.storage.directory.acls import ACCESS_ACL, DEFAULT_ACL, read_acl
 from fs.storage.directory.store import DirectoryStore
 from replicator.saves.history.archive import read_history
 from tests.mount.test_lifecycle import readable_python
@@ -68,7 +68,7 @@ class UserSite:
             install -d -o {ME} -g {PROJECT} -m 2775 shared/direct shared/store"""
         subprocess.run(["sh", "-ec", script], cwd=base, check=True, capture_output=True)
 
-    def run(self, directory, script, user=ME, mountpoint=None):
+    def run(self, directory, script, user=ME, mountpoint=None, prefix=()):
         """Returns the output of a script. With a *mountpoint*, it runs in a job whose store is *directory*."""
         ram, ckptfs = self.base / "ram", f"{self.python} -m mount.launcher"
         upload = f"{ckptfs} wait . > /dev/null" if mountpoint else ":"
@@ -85,7 +85,7 @@ class UserSite:
             "PYTHONPATH": self.libraries,
             "CKPTFS_RUN_DIR": ram / f"run-{user}",
         }
-        command = ["unshare", "--mount", "sh", "-ec", enter, "-", *words]
+        command = ["unshare", "--mount", "sh", "-ec", enter, "-", *prefix, *words]
         done = subprocess.run(
             command,
             env=env,

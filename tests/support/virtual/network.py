@@ -445,6 +445,7 @@ class RemoteStore:
         self._worker = current.get()
 
     limits = property(lambda store: store._store.limits)
+    earlier = property(lambda store: store._store.earlier)  # it is in memory
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method, worker = getattr(self._store, name), self._worker

@@ -1,0 +1,172 @@
+"""Keeps a mount from granting more than its directory store, also after a chmod, chown or setfacl there.
+
+Invariants:
+- The root directory never opens by itself. `--mode` overrules the directories of the user who mounts, and no others.
+- A file follows the store only while the mount has no change of its own to upload.
+- One pass is bounded. Directories take turns apart from files, because each of them guards many.
+"""
+
+import logging
+import math
+import os
+import stat
+
+import trio
+
+from fs.errors import CkptfsError, FsError
+from fs.metadata.bucket_entries import NO_ETAG, attr_from_metadata, closed_directory
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import PlainDirectory, StoreError, StoreRefused, as_directory
+from fs.storage.directory.reach import Permissions, read_reach
+from fs.storage.local_ids import OVERFLOW_ID, is_real_root, local_gid, serves_others
+from fs.threads import run_in_thread
+from fs.types import ROOT_INO, Attr, Change, Op
+from mount.node.node import Node
+from replicator.writeback.context import TransferContext
+from replicator.writeback.others.store_watch import INTERVAL_S, PAGE_ROWS, WATCHED
+from replicator.writeback.transfer.proof import head_or_none
+
+log = logging.getLogger("ckptfs.discovery")
+
+ANSWER_S = 10.0  # a start waits no longer for the store, or for etcd
+RETRY_S = 1.0
+
+
+class StoreRights:
+    """*configured*: the fields of `Change` that the settings give for the root directory."""
+
+    def __init__(self, node: Node, configured: dict[str, int]) -> None:
+        self._node = node
+        self._configured = configured
+        self._directory = None if node.store is None else as_directory(node.store)
+        self._has_read_store = False
+        self._after = {True: "", False: ""}  # the last directory and file that have had their turn
+
+    async def set_root(self) -> None:
+        """Sets mode and owner of a new mount's root directory."""
+        wanted = _rights_of(self._node.vfs.getattr(ROOT_INO))._replace(**self._configured)
+        if self._directory is not None:
+            # without an answer, all files of a job would get another group than in the bare directory
+            with trio.move_on_after(math.inf if self._directory.is_covered else ANSWER_S):
+                try:
+                    wanted = await self._closed(await self._like_store(self._directory, wanted))
+                except (StoreError, OSError) as error:
+                    log.debug("cannot read the permissions of the store: %s", error)
+        is_patient = math.isinf(self._node.core.resources.patience.give_up_s)
+        try:
+            with trio.fail_after(math.inf if is_patient else ANSWER_S):
+                await self._set(self._node.vfs.getattr(ROOT_INO), wanted)
+        except (FsError, trio.TooSlowError) as error:
+            self._has_read_store = False
+            log.error("cannot set the mode and owner of the root directory: %s", error)
+
+    async def run(self) -> None:
+        """Follows the store until cancelled. Only the job sees a mount that covers its store."""
+        if self._directory is None or self._directory.is_covered or not serves_others():
+            return
+        while True:
+            if self._has_read_store:
+                await trio.sleep(INTERVAL_S)
+            try:
+                await self.look()
+            except (CkptfsError, FsError, OSError) as error:
+                log.debug("cannot read the permissions of the store: %s", error)
+                await trio.sleep(RETRY_S)
+            except Exception:
+                log.exception("cannot read the permissions of the store; trying again")
+                await trio.sleep(INTERVAL_S)
+
+    async def look(self) -> None:
+        """Makes one pass. Raises CkptfsError, OSError."""
+        vfs, uploads = self._node.vfs, self._node.uploads
+        before = _rights_of(vfs.getattr(ROOT_INO))
+        wanted = await self._closed(before)
+        if _rights_of(root := vfs.getattr(ROOT_INO)) == before:
+            await self._correct(root, wanted)
+        if uploads is not None and uploads.transfer.may_commit():
+            for are_directories in (True, False):
+                for row in self._next_rows(uploads.transfer, are_directories):
+                    await self._follow(uploads.transfer, row)
+
+    async def _like_store(self, directory: PlainDirectory, root: Permissions) -> Permissions:
+        """Returns rights with which new files get the group that the store would give them."""
+        if "gid" in self._configured:
+            return root
+        top = await run_in_thread(directory.status, "", abandon_on_cancel=True)
+        if top is None or (is_real_root() and not top.st_mode & stat.S_ISGID):
+            return root
+        # who may write in root's mount is for its own settings to say
+        is_set = is_real_root() or "mode" in self._configured
+        mode = root.mode if is_set else stat.S_IMODE(top.st_mode) | stat.S_IRWXU
+        return root._replace(mode=mode | top.st_mode & stat.S_ISGID, gid=local_gid(top.st_gid))
+
+    async def _closed(self, root: Permissions) -> Permissions:
+        """Returns the rights of the root directory without those that the store denies."""
+        if self._directory is None or self._directory.is_covered or not serves_others():
+            return root
+        path, me = self._node.core.settings.store_directory, os.geteuid()
+        reach = await run_in_thread(read_reach, path, abandon_on_cancel=True)
+        # only `--mode`, also that of another node, or a chmod lets others write in root's mount
+        if "mode" in self._configured or (is_real_root() and root.mode & 0o022):
+            reach = reach.ignoring((me, OVERFLOW_ID))
+        wanted = reach.close(
+            root,
+            may_own=is_real_root() and root.uid == me and "uid" not in self._configured,
+            may_regroup=not (root.mode & stat.S_ISGID or "gid" in self._configured),
+        )
+        if wanted.mode != root.mode:
+            log.info("the mount gets mode %04o, because %s admits no more", wanted.mode, path)
+        self._has_read_store = True
+        return wanted
+
+    def _next_rows(self, transfer: TransferContext, are_directories: bool) -> list[StoredObject]:
+        page = transfer.objects.page(self._after[are_directories], PAGE_ROWS)
+        rows = [row for row in page if row.key.endswith("/") == are_directories]
+        if len(rows) > WATCHED:
+            self._after[are_directories] = rows[WATCHED - 1].key
+        else:
+            self._after[are_directories] = page[-1].key if len(page) == PAGE_ROWS else ""
+        return rows[:WATCHED]
+
+    async def _follow(self, transfer: TransferContext, row: StoredObject) -> None:
+        """Gives a file the rights that it has in the store, if those deny anything that the mount grants."""
+        if _at_rest(transfer, row) is None:
+            return
+        try:
+            read = closed_directory if row.etag == NO_ETAG else head_or_none
+            info = await run_in_thread(read, transfer.store, row.key, abandon_on_cancel=True)
+        except StoreRefused:
+            return
+        if info is None or info.etag != row.etag or (attr := _at_rest(transfer, row)) is None:
+            return
+        stored = _rights_of(attr_from_metadata(attr, info, None))
+        if (stored.uid, stored.gid) != (attr.uid, attr.gid) or attr.mode & ~stored.mode & 0o077:
+            await self._correct(attr, stored)
+
+    async def _set(self, attr: Attr, wanted: Permissions) -> None:
+        if wanted != _rights_of(attr):
+            change = Change(mode=wanted.mode, uid=wanted.uid, gid=wanted.gid)
+            await self._node.vfs.setattr(attr.ino, change, Op(0, 0))
+
+    async def _correct(self, attr: Attr, wanted: Permissions) -> None:
+        """Like `_set`, and drops the attributes with which the kernel checks permissions."""
+        if wanted != _rights_of(attr):
+            await self._set(attr, wanted)
+            forget = self._node.core.kernel.forget_pages
+            await run_in_thread(forget, attr.ino, abandon_on_cancel=True)
+
+
+def _rights_of(attr: Attr) -> Permissions:
+    return Permissions(attr.uid, attr.gid, stat.S_IMODE(attr.mode))
+
+
+def _at_rest(transfer: TransferContext, row: StoredObject) -> Attr | None:
+    """Returns the file or directory of a record, if the two agree."""
+    attr = transfer.paths.find(row.key)
+    if attr is None or attr.is_provisional or stat.S_ISLNK(attr.mode):
+        return None
+    is_stored = row.has_contents_of(attr) and row.has_attributes_of(attr)
+    is_current = transfer.objects.get(row.key) == row
+    return (
+        attr if is_stored and is_current and not transfer.open_files.has_writers(attr.ino) else None
+    )

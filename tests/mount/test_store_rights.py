@@ -1,0 +1,274 @@
+"""Three users try random modes, groups and ACLs. The bare directory says what a mount may grant, and an upload."""
+
+import contextlib
+import os
+import random
+import stat
+import struct
+from functools import partial
+
+import pytest
+
+from fs.storage.base import HIDDEN
+from fs.storage.directory import acls
+from fs.storage.directory.acls import ACCESS_ACL, DEFAULT_ACL, read_acl
+from fs.storage.directory.reach import Permissions, read_reach
+from fs.storage.directory.store import DirectoryStore
+from tests.cluster.conftest import NodeMaker
+from tests.fs.posix.lib import in_child
+from tests.fs.storage.test_directory import meta_of
+from tests.mount.run.test_plain_store import COLLEAGUE, GUEST, ME, PROJECT, TEAM, UserSite
+from tests.support.harness import Mount
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.mount
+
+SEED = int(os.environ.get("CKPTFS_SEED", "1"))
+USERS = {ME: (PROJECT, TEAM), COLLEAGUE: (PROJECT,), GUEST: (TEAM,)}
+GROUPS = (0, ME, PROJECT, TEAM)
+
+
+def random_acl(rng, choices):
+    users = sorted(rng.sample(sorted(USERS), rng.randrange(3)))
+    groups = sorted(rng.sample((PROJECT, TEAM), rng.randrange(2)))
+    entries = [(2, uid) for uid in users] + [(4, -1)] + [(8, gid) for gid in groups]
+    packed = (
+        struct.pack("<HHi", tag, rng.choice(choices), number)
+        for tag, number in (*entries, (16, -1), (32, -1))
+    )
+    return struct.pack("<IHHi", 2, 1, max(choices), -1) + b"".join(packed)
+
+
+def shuffle_rights(rng, path, owners=(0, *USERS), acl_share=0.4):
+    choices = (0, 1, 5, 5, 5, 7, 7) if path.is_dir() else (0, 4, 4, 6)
+    os.chown(path, rng.choice(owners), rng.choice(GROUPS))
+    with contextlib.suppress(OSError):
+        os.removexattr(path, ACCESS_ACL)
+    special = rng.choice((0, 0, stat.S_ISGID, stat.S_ISVTX)) if path.is_dir() else 0
+    path.chmod(special | max(choices) << 6 | rng.choice(choices) << 3 | rng.choice(choices))
+    if rng.random() < acl_share:
+        os.setxattr(path, ACCESS_ACL, random_acl(rng, choices))
+
+
+def granted(top, names):
+    """Returns (user, name, right) for all that the kernel permits below a directory."""
+
+    def ask(uid):
+        rights = os.R_OK, os.W_OK, os.X_OK
+        return {(uid, name, one) for name in names for one in rights if os.access(top / name, one)}
+
+    return {one for uid in USERS for one in in_child(partial(ask, uid), uid, groups=USERS[uid])}
+
+
+def facts(path):
+    status = path.stat()
+    return status.st_uid, status.st_gid, oct(status.st_mode), read_acl(bytes(path), ACCESS_ACL)
+
+
+def make_tree(rng, top, count):
+    """Makes directories with files: those of other programs, and those of an earlier mount. Returns their names."""
+    store, names = DirectoryStore(str(top)), []
+    for number in range(count):
+        folder, kind = f"d{number}", rng.choice(("plain", "object", "implicit"))
+        if kind == "plain":
+            (top / folder).mkdir()
+        elif kind == "object":
+            store.put(f"{folder}/", b"", meta_of(stat.S_IFDIR | 0o755, ME, PROJECT))
+        store.put(f"{folder}/own", b"old", meta_of(stat.S_IFREG | 0o644, ME, PROJECT))
+        (top / folder / "plain").write_bytes(b"old")
+        names += folder, f"{folder}/own", f"{folder}/plain"
+    for name in names:
+        shuffle_rights(rng, top / name)
+        if "/" not in name and rng.random() < 0.3:
+            os.setxattr(top / name, DEFAULT_ACL, random_acl(rng, (0, 5, 7)))
+    return names
+
+
+@pytest.fixture
+def base(_nothing_left):
+    print(f"seed {SEED}")
+    machine = Mount.prepare()
+    yield machine.base
+    machine.close()
+
+
+@pytest.fixture(
+    params=["alone", pytest.param("cluster", marks=[pytest.mark.services, pytest.mark.long])]
+)
+def mount_on(request, make_mount):
+    """Mounts a store. In a cluster, the result is a node that does not upload."""
+
+    def alone(store, *options):
+        return make_mount(extra_args=("--durable", str(store), *options))
+
+    def in_cluster(store, *options):
+        cluster.options = "--durable", str(store)
+        first = cluster.add("a", *options)
+        first.cli("wait", str(first.path))
+        return cluster.add("b")
+
+    if request.param == "alone":
+        yield alone
+        return
+    cluster = NodeMaker(request.getfixturevalue("_etcd"))
+    yield in_cluster
+    cluster.close()
+
+
+def test_mount_and_upload_grant_no_more_than_the_store(base, mount_on):
+    rng, store = random.Random(SEED), base / "store"
+    store.mkdir()
+    names = make_tree(rng, store, 40)
+    mount, bare = mount_on(store), granted(store, names)
+    shown = granted(mount.path, names)
+    assert not shown - bare
+    for _, name, right in (
+        bare - shown
+    ):  # only an ACL, or a directory without an object, costs rights
+        has_acl = any(facts(store / one)[3] for one in (name, name.partition("/")[0]))
+        assert has_acl or facts(mount.path / name.partition("/")[0])[0] == 0, (name, right)
+
+    files = [name for name in names if "/" in name]
+    before = {name: facts(store / name) for name in names}
+    for text in (b"new", bytes(9 << 20)):
+        for name in files if len(text) < 10 else files[:4]:
+            (mount.path / name).write_bytes(text)
+        mount.cli("wait", str(mount.path))
+        assert {name: facts(store / name) for name in names} == before
+    assert (store / files[-1]).read_bytes() == b"new"
+
+    for name in files:
+        os.utime(mount.path / name, (5, 5))
+        (mount.path / name).rename(mount.path / f"{name}.old")
+    mount.cli("wait", str(mount.path))
+    assert [name for name in files if facts(store / f"{name}.old") != before[name]] == []
+
+
+def test_running_mount_follows_the_rights_in_its_store(base, mount_on):
+    rng, store = random.Random(SEED), base / "store"
+    store.mkdir()
+    names = make_tree(rng, store, 20)
+    mount = mount_on(store)
+    for name in names:
+        (mount.path / name).stat()
+        shuffle_rights(rng, store / name)
+    before = {name: facts(store / name) for name in names}
+    bare = granted(store, names)
+    wait_until(lambda: granted(mount.path, names) <= bare, "the new rights", 0.5)
+    mount.cli("wait", str(mount.path))
+    assert {name: facts(store / name) for name in names} == before
+
+
+def test_overwrite_keeps_what_a_user_has_just_set(base, make_mount):
+    rng, store = random.Random(SEED), base / "store"
+    store.mkdir()
+    names = make_tree(rng, store, 40)
+    mount = make_mount(extra_args=("--durable", str(store)))
+    files = [name for name in names if "/" in name]
+    for name in files:
+        (mount.path / name).write_bytes(b"1") if rng.random() < 0.5 else (mount.path / name).stat()
+    mount.cli("wait", str(mount.path))
+    for name in files:
+        shuffle_rights(rng, store / name)
+    before = {name: facts(store / name) for name in files}
+    for name in files:
+        (mount.path / name).write_bytes(b"2")
+    mount.cli("wait", str(mount.path))
+    assert {name: facts(store / name) for name in files} == before
+
+
+def test_root_admits_nobody_whom_the_store_keeps_out(base):
+    rng, names = random.Random(SEED), []
+    (base / "bare").mkdir()
+    (base / "shown").mkdir()
+    for number in range(1500):
+        (store := base / f"bare/{number}/parent/store").mkdir(parents=True)
+        for path in (store, *store.parents[:2]):
+            if rng.random() < 0.6:
+                shuffle_rights(rng, path)
+        reach, mode = read_reach(str(store)), rng.choice((0o755, 0o755, 0o1777, 0o2775))
+        if reach.top.uid in USERS and rng.random() < 0.5:
+            reach = reach._replace(owner_groups=(reach.top.uid, *USERS[reach.top.uid]))
+        root = Permissions(0, rng.choice(GROUPS) if mode & stat.S_ISGID else 0, mode)
+        root = reach.close(root, may_own=True, may_regroup=not mode & stat.S_ISGID)
+        (shown := base / f"shown/{number}/parent/store").mkdir(parents=True)
+        os.chown(shown, root.uid, root.gid)
+        shown.chmod(root.mode)
+        names.append(f"{number}/parent/store")
+    shown, bare = granted(base / "shown", names), granted(base / "bare", names)
+    assert not shown - bare and len(shown) > len(bare) / 2
+
+
+@pytest.mark.parametrize(
+    ("owner", "options", "admitted"),
+    [
+        (ME, (), {ME}),
+        (ME, ("--mode", "1777"), {ME}),
+        (0, (), set()),
+        (0, ("--mode", "1777"), set(USERS)),
+    ],
+)
+def test_mode_opens_only_the_directories_of_root(base, make_mount, owner, options, admitted):
+    (store := base / "home/store").mkdir(parents=True)
+    (store / "model.pt").touch()
+    for path in (store, store.parent):
+        os.chown(path, owner, owner)
+    store.parent.chmod(0o700)
+    mount = make_mount(extra_args=("--durable", str(store), *options))
+    assert {uid for uid, _, _ in granted(mount.path, ["model.pt"])} == admitted
+
+
+@pytest.mark.long
+def test_root_follows_the_store_on_each_node(base, mount_on):
+    (store := base / "store").mkdir()
+    (store / "model.pt").touch()
+    os.chown(store, ME, ME)
+    mount = mount_on(store)
+    assert len(granted(mount.path, ["model.pt"])) == len(USERS)
+    store.chmod(0o700)
+    wait_until(lambda: len(granted(mount.path, ["model.pt"])) == 1, "the closed root", 0.5)
+
+
+@pytest.mark.parametrize("is_container", [False, True])
+def test_job_without_root_widens_no_file(base, is_container):
+    rng, site = random.Random(SEED), UserSite(base, "ext4")
+    store, files = site.shared / "store", []
+    for number in range(30):
+        (folder := store / f"d{number}").mkdir()
+        shuffle_rights(rng, folder, (ME,))
+        if rng.random() < 0.3:
+            os.setxattr(folder, DEFAULT_ACL, random_acl(rng, (0, 5, 7)))
+        for name in ("last.pt", "notes"):
+            (folder / name).write_text("old")
+            shuffle_rights(rng, folder / name, (ME,))
+            files.append(f"d{number}/{name}")
+    bare, before = granted(store, files), {name: facts(store / name) for name in files}
+    script = "for text in one two; do for name in d*/*; do echo $text > $name; done; upload; done"
+    container = "unshare --user --map-current-user --mount".split() if is_container else ()
+    site.run(store, script, mountpoint=store, prefix=container)
+    assert {(store / name).read_text() for name in files} == {"two\n"}
+    assert not granted(store, files) - bare
+    for name in files:
+        _, gid, _, acl = before[name]
+        can_be_kept = gid == ME and not acl if is_container else gid != 0
+        assert facts(store / name) == before[name] or not can_be_kept, name
+    assert sorted(os.listdir(store)) == sorted([HIDDEN, *(f"d{number}" for number in range(30))])
+
+
+@pytest.mark.parametrize(
+    ("entries", "mode"),
+    [
+        ([(0, 0x23, "OWNER@"), (0, 0x21, "GROUP@"), (0, 0x21, "EVERYONE@")], 0o755),
+        ([(0, 0x23, "OWNER@"), (0, 0x23, "4003"), (0, 0, "GROUP@"), (0, 0, "EVERYONE@")], 0o700),
+        ([(1, 0x1, "guest@site"), (0, 0x23, "GROUP@"), (0, 0x21, "EVERYONE@")], 0o731),
+        ([(1, 0x23, "GROUP@"), (0, 0x21, "EVERYONE@")], 0o705),
+    ],
+)
+def test_acl_of_nfs4_limits_the_mode(monkeypatch, entries, mode):
+    acl = struct.pack(">I", len(entries))
+    for kind, rights, name in entries:
+        acl += (
+            struct.pack(">4I", kind, 0, rights, len(name)) + name.encode() + bytes(-len(name) % 4)
+        )
+    monkeypatch.setattr(acls, "read_acl", lambda _, name: acl if name == acls.NFS4_ACL else b"")
+    assert acls.least_mode(0, 0o775) == mode
