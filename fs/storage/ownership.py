@@ -73,7 +73,6 @@ _KEY_AT = {
     "append": 0,
     "add_lines": 0,
     "keep_beside": 0,
-    "note_mode": 0,
     "set_writable": 0,
     "set_times": 0,
     "rename": 0,

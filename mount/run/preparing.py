@@ -71,7 +71,7 @@ def prepare_process(
     # a mapped root meets the other nodes under its true number
     is_mapped = namespaces.true_identity() != namespaces.own_identity()
     if not obstacle or (is_mapped and namespaces.try_entering() is None):
-        view.prepare_daemons()
+        view.prepare_daemons(has_directory=bool(settings.store_directory))
     processes.block_signals()
     processes.ignore_output_errors()
     preload_store(settings.durable)

@@ -43,7 +43,7 @@ from fs.storage.directory.outside_changes import NAME_BYTES
 from fs.storage.directory.shared_logs import is_mixed
 from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.directory.updated_files import LOCK, updates_of
-from fs.storage.object_metadata import is_symlink, key_part, parse_metadata
+from fs.storage.object_metadata import is_symlink, key_part, parse_metadata, rights_as_metadata
 from fs.storage.ownership import is_shared
 from replicator.writeback.transfer.collisions import (
     FORKED,
@@ -203,8 +203,10 @@ class GuardedChange:
         # a user's mount shows all files as that user's, so the kernel has allowed the change
         if directory and self._is_in_place and directory.is_protected(self._key):
             self._report(OF_COLLEAGUE, directory.keep_beside(self._key))
-        if directory and self._is_saved and self._old and is_plain(self._old.etag):
-            directory.note_mode(self._key, self._old.mode)
+        if directory:
+            old = self._old
+            rights = rights_as_metadata(old.mode, old.uid, old.gid) if old else {}
+            directory.earlier.note(self._key, rights, is_same_file=self._is_in_place)
         for _ in range(ATTEMPTS):
             try:
                 etag = request(self._expect)
