@@ -52,7 +52,7 @@ class LoadedSettings(NamedTuple):
     """Settings with the origin of each, by key (such as "s3.region").
 
     *path*: the file. *given*: all other values, needed to read a changed file again. *warnings*: about valid
-    values that may not mean what their author expects.
+    values that may not mean what their author expects. *declines_store*: durable is "none", and not just empty.
     """
 
     settings: Settings
@@ -60,6 +60,7 @@ class LoadedSettings(NamedTuple):
     path: Path | None
     given: list[GivenValue]
     warnings: tuple[str, ...] = ()
+    declines_store: bool = False
 
     def check_complete(self) -> None:
         """Raises ConfigError, with the origin of the value, if a mount needs more settings."""
@@ -159,6 +160,8 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         elif isinstance(values.get(table, {}), dict):
             values[table] = values.get(table, {}) | {inner: value}
         origins[key] = origin
+    if declines_store := str(values.get("durable", "")).lower() == "none":
+        values["durable"] = ""
     commit = values.pop("commit") if origins.get("commit") == "--commit" else None
     try:
         _check_limits(values)
@@ -170,7 +173,7 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         warnings += [f"{path}: rule {number} {warning}" for warning in rule.warnings()]
     if path is not None and is_read_once(path):
         path, given = None, [*(each for each in in_file if each.value != {}), *given]
-    return LoadedSettings(settings, origins, path, given, tuple(warnings))
+    return LoadedSettings(settings, origins, path, given, tuple(warnings), declines_store)
 
 
 def _label(value: GivenValue) -> str:

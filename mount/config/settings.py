@@ -173,7 +173,7 @@ DESCRIPTIONS = {
         ),
     },
     "The store": {
-        "durable": "the store for uploads: `s3://BUCKET/PREFIX` or a directory; empty: none",
+        "durable": "the store for uploads: `s3://BUCKET/PREFIX` or a directory; `none`: no store",
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
         "part_size": (

@@ -107,9 +107,9 @@ def run(
     It takes the options of `ckptfs mount`, except those that choose a cluster. Start it on each node: under
     Slurm, Kubeflow, torchrun, SkyPilot and mpirun, the nodes meet in the store and form one. The tasks of srun or
     mpirun on a node share its mount. Signals go to COMMAND.
-    Files that are not uploaded, because of a rule or without --durable, are erased at the end. With
-    --commit meta.json, COMMAND ends each save with that file, and a save without it is undone if COMMAND dies
-    (docs/how-it-works.md has the exceptions).
+    It needs --over or --durable. With `--durable none`, all files are erased at the end, and so are files that a
+    rule excludes from the upload. With --commit meta.json, COMMAND ends each save with that file, and a save
+    without it is undone if COMMAND dies (docs/how-it-works.md has the exceptions).
 
     Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM, unless the message says that
     another program has deleted them.
@@ -150,6 +150,11 @@ def run(
     if restart_follows and not settings.durable:
         raise click.UsageError(
             "--restart-follows needs --over or --durable: the next start finds the files by their store"
+        )
+    if not (settings.durable or loaded.declines_store):
+        raise click.UsageError(
+            "no store, so the job's files would be erased at its end: pass --over DIR or --durable STORE, or "
+            "`--durable none` for scratch files"
         )
     _require_same_name(settings, mountpoint)
     if over is None:

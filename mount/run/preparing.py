@@ -110,8 +110,6 @@ def prepare_mount(arguments: RunArguments, step: JobStep, view: JobView, run: Ru
 
 def _warnings(loaded: loader.LoadedSettings) -> list[str]:
     warnings = list(loaded.warnings)
-    if not loaded.settings.durable:
-        warnings.append("all files are erased when the command ends; to keep them, pass --durable")
     uid = namespaces.true_identity().uid
     if logind.deletes_at_logout(base_dir(uid), uid):
         warnings.append(f"{logind.CAUSE}, also during a job; {logind.REMEDY}")

@@ -28,6 +28,17 @@ def test_job_uploads_and_the_next_one_resumes(site):
     assert (second.wait(), second.output) == (128 + signal.SIGKILL, f"{path}\n2\n")
 
 
+def test_job_without_a_store_must_say_so(site):
+    script = SAVE.format(1) + "echo saved"
+    refused = site.start(script, "--durable", "")  # as from a variable that is not set
+    assert refused.wait() == 2
+    assert "`--durable none`" in refused.output and "saved" not in refused.output
+    forgotten = refused.node.cli("run", "--", "echo", "saved", check=False)
+    assert (forgotten.returncode, forgotten.stdout) == (2, "")
+    assert site.start(script, "--durable", "none").succeeds() == "saved\n"
+    assert site.leftovers() == []
+
+
 def test_command_gets_signals_and_can_save_once_more(site):
     task = site.start(
         f"""trap 'echo warned' USR1

@@ -166,7 +166,7 @@ def test_site_without_namespaces_is_explained(account):
     forbid = f"echo 1 > /proc/sys/user/max_user_namespaces; exec unshare --map-user={UID} --map-group={UID}"
     for command, status in (
         ("ckptfs doctor", 1),
-        (f"{RUN} -- true", 1),
+        (f"{RUN} --durable none -- true", 1),
         (f"{RUN} --over . -- true", 0),
     ):
         assert os.listdir(account.store) == []

@@ -118,7 +118,7 @@ def test_survivor_without_a_store_reads_its_replicas(site):
     write = 'echo kept > "$CKPTFS_DIR/f"; ckptfs wait --until replicated "$CKPTFS_DIR"; '
     handler = 'last() { cat "$CKPTFS_DIR/f"; exit 9; }; trap last TERM; '
     scripts = {"a": write + "echo ready; await never", "b": handler + "echo ready; await never"}
-    a, b = site.start_step(scripts, "--durable", "")
+    a, b = site.start_step(scripts, "--durable", "none")
     for task in (a, b):
         task.until_printed("ready")
     a.kill_all()
