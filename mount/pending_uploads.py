@@ -73,14 +73,15 @@ def find_pending_uploads(run: RunDir, *, confirm: bool = False) -> PendingUpload
     try:
         index = Index(run.index / "index.sqlite", check=False)
         try:
-            return _read(run, index, confirm=confirm)
+            return pending_in(run, index, confirm=confirm)
         finally:
             index.close()
     finally:
         os.close(lock_fd)
 
 
-def _read(run: RunDir, index: Index, *, confirm: bool) -> PendingUploads | None:
+def pending_in(run: RunDir, index: Index, *, confirm: bool = False) -> PendingUploads | None:
+    """Like `find_pending_uploads`, for a caller that has locked the run directory and opened its *index*."""
     store, in_cluster = recorded_store(index), belongs_to_cluster(index)
     if store is None and not in_cluster:
         return None

@@ -18,7 +18,7 @@ from fs import presence
 from fs.errors import CkptfsError
 from mount import lifecycle
 from mount.cli.status import NODE_COLUMNS, agent_report, cluster_lines, node_rows
-from mount.cli.unsaved import unsaved_line, unsaved_row
+from mount.cli.unsaved import save_to_disk, unsaved_line, unsaved_row
 from mount.cli.whatif import answer_whatif
 from mount.config.settings import check_node
 from mount.console.output import (
@@ -207,7 +207,7 @@ def drain(mountpoint: str, timeout_s: float | None, stay: bool, as_json: bool) -
     if not as_json:
         prefix = f"{run.mountpoint()}: " if stay else f"unmounted {mountpoint}: "
         say(f"{prefix}all files are {'in the store' if answer.rescued_to else 'on other nodes'}")
-    return 0
+    return 0 if stay else save_to_disk(run, quiet=as_json)
 
 
 @click.command(short_help="Replace the token with which nodes join.")

@@ -3,6 +3,7 @@
 Invariants:
 - `umount` looks for files that are not durable after it has unmounted, when no file can change any more. Its exit
   status says whether there are any.
+- It writes the files that have no other copy to the local disk (mount.leftovers.reboots).
 - It erases the only copy of a file only with --force, or with --discard-skipped if a rule excludes the file.
 """
 
@@ -26,7 +27,7 @@ from fs.errors import STORE_LOST, CkptfsError, CodedError
 from fs.storage.directory.share_check import ShareMissing, accept_store
 from mount import lifecycle
 from mount.cli.status import agent_report, report_lines, report_of
-from mount.cli.unsaved import unsaved_line
+from mount.cli.unsaved import save_to_disk, unsaved_line
 from mount.config import active, loader, settings
 from mount.console.output import (
     Duration,
@@ -51,7 +52,7 @@ from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.calls import ask_worker
 from mount.protocol.requests import DrainRequest, StatusRequest
-from mount.system import disk_dir, logind, mount_helper, run_dir
+from mount.system import disk_copy, disk_dir, logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
 from mount.upgrade.installation import require_same_installation
@@ -118,7 +119,7 @@ def _option[Command: Callable[..., Any]](
 @_option("--size SIZE", "Memory for files: 8GiB, or 50% of this node's RAM (default: 50%).")
 @_option(
     "--disk DIR",
-    "New directory on a local disk, for files that RAM has no room for. A reboot loses them too.",
+    "New directory on a local disk, for files that RAM has no room for. A crash of the machine loses them too.",
     type=click.Path(),
 )
 @_option("--disk-size SIZE", "How much of --disk to use: 2TiB, or 80% of its free space (default).")
@@ -225,7 +226,8 @@ def mount(
 ) -> None:
     """Mount at MOUNTPOINT, and return when the filesystem is ready.
 
-    Files live in RAM. A reboot loses files that are neither in the store nor on another node of a cluster.
+    Files live in RAM. A crash of the machine loses those that are neither in the store nor on another node of a
+    cluster. An orderly stop writes them to the local disk, and the next mount has them again.
 
     S3 credentials come from the standard AWS chain (environment, ~/.aws/credentials, instance role).
 
@@ -291,25 +293,28 @@ def mount_node(
     start = partial(
         lifecycle.mount, mountpoint, foreground=foreground, nonempty=nonempty, on_waiting=on_waiting
     )
+    run = run_dir.RunDir(given.settings.name or run_dir.default_name(os.path.realpath(mountpoint)))
+    restore = partial(_restore, run, on_waiting, foreground=foreground, sets_aside=set_aside)
     if enrolment is None:
+        restore()
         # lifecycle.mount polls for these signals and undoes everything; after it returns they have no effect
         signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
         return start(given, set_aside=set_aside, take_over=take_over)
     from mount.leftovers.rescue import rescue_other_cluster  # slow to import
 
-    run = run_dir.RunDir(given.settings.name or run_dir.default_name(os.path.realpath(mountpoint)))
     while True:
         try:
             with enrolment._replace(run=run).enrolled(given) as loaded:
                 loaded.check_complete()
                 # a new node may only now have learned the store, and has a state directory for its note
                 _await_own_share(loaded.settings, enrolment, enrolment.on_waiting)
+                restore()  # only now, because the enrolment takes an empty RAM as the sign of a boot
                 cluster_id = enrolment.state.config().cluster_id
                 is_kept = (
                     not run.is_live() and lifecycle.find_kept(mountpoint, run.name) is not None
                 )
                 if not set_aside and (
-                    text := rescue_other_cluster(run, cluster_id, is_mounted=is_kept)
+                    text := rescue_other_cluster(run, enrolment.state.config(), is_mounted=is_kept)
                 ):
                     say_warnings([text] if foreground else [])  # otherwise the status shows it
                 signal.pthread_sigmask(signal.SIG_BLOCK, lifecycle.STOP_SIGNALS)
@@ -333,6 +338,19 @@ def mount_node(
         except CkptfsError as error:
             say_warnings([f"{error}; `ckptfs token` writes a new token"])
     return lane
+
+
+def _restore(
+    run: run_dir.RunDir, show: Callable[[str], None], *, foreground: bool, sets_aside: bool
+) -> None:
+    """Loads the files that the last stop has written to the disk. Raises CkptfsError."""
+    if run.is_of_job() or not disk_copy.copies_in(run.path.parent):
+        return
+    from mount.leftovers.reboots import restore  # slow to import
+
+    report = _WaitReport(show, foreground=foreground, quiet=False)
+    tell = partial(report.tell, "loading the files of the last mount from the disk")
+    say_warnings(restore(run, tell, sets_aside=sets_aside))
 
 
 def await_share(
@@ -507,7 +525,8 @@ def umount(
     """Unmount MOUNTPOINT. Its files stay in RAM, and the next mount has them again, unless you pass --discard.
 
     With --durable, files that are not in the store yet are uploaded first. Exit status 6: some could not be
-    uploaded. They are listed and stay in RAM, and the next mount continues the upload.
+    uploaded. They are listed, and the next mount continues the upload. Files without another copy are also written
+    to the local disk, so that they survive a reboot; if that fails, the exit status is 6 too.
 
     --discard frees the memory, but fails while a file is not in the store. --discard-skipped also erases files
     that a rule excludes from the upload, except in a cluster. --discard --force erases everything. If the cluster
@@ -516,6 +535,12 @@ def umount(
     Example: ckptfs umount /ckpt --drain-timeout 5m
     """
     discard |= discard_skipped
+    if discard and lifecycle.discard_copy(mountpoint, force=force):
+        if as_json:
+            print_json({"mountpoint": mountpoint, "discarded": True})
+        else:
+            say(f"erased the files that {mountpoint} had left on the disk")
+        return 0
     run = run_dir.find(mountpoint).require_own()
     has_copies, drained = True, None
     quiet = quiet or as_json
@@ -534,24 +559,29 @@ def umount(
             if discard and drained is not None:
                 _refuse_loss(run.mountpoint(), drained, discard_skipped=discard_skipped)
     agent = agent_report(run)
-    done = lifecycle.umount(
-        mountpoint,
-        timeout_s=timeout_s,
-        force=force,
-        discard=discard,
-        discard_skipped=discard_skipped,
-        check_pending=has_copies,
-        confirmed=drained is not None,
-    )
+    try:
+        done = lifecycle.umount(
+            mountpoint,
+            timeout_s=timeout_s,
+            force=force,
+            discard=discard,
+            discard_skipped=discard_skipped,
+            check_pending=has_copies,
+            confirmed=drained is not None,
+        )
+    except lifecycle.NotDurable:
+        save_to_disk(run, quiet=True)
+        raise
     if discard and agent is not None:
         from mount.daemon.bootstrap.state_dir import StateDir  # only such nodes need it
 
         StateDir(Path(agent["state_dir"])).discard()
     if as_json:
-        return _print_json(mountpoint, done, discard=discard)
-    return _print_unmounted(
-        mountpoint, done, drained or DrainAnswer(), discard=discard, quiet=quiet
-    )
+        status = _print_json(mountpoint, done, discard=discard)
+    else:
+        drained = drained or DrainAnswer()
+        status = _print_unmounted(mountpoint, done, drained, discard=discard, quiet=quiet)
+    return save_to_disk(run, quiet=quiet) or status
 
 
 def _print_json(mountpoint: str, done: lifecycle.Unmounted, *, discard: bool) -> int:

@@ -37,7 +37,7 @@ def _rejoin(run: RunDir, on_waiting: Callable[[str], None]) -> dict[str, Any]:
     state = StateDir(Path(before.settings.tls).parent)
     with Enrolment(given.settings, state, on_waiting=on_waiting).enrolled(given) as loaded:
         loaded.check_complete()
-        if text := rescue_other_cluster(run, state.config().cluster_id, is_mounted=True):
+        if text := rescue_other_cluster(run, state.config(), is_mounted=True):
             log.warning("%s", text)
         lifecycle.prepare_arena(run, loaded, run.mountpoint())
     return active.for_worker(run, loaded.settings)

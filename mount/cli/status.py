@@ -9,6 +9,7 @@ import os
 import shlex
 import shutil
 import threading
+import time
 from collections.abc import Iterator
 from itertools import compress
 from typing import TYPE_CHECKING, Any
@@ -43,7 +44,7 @@ from mount.protocol.calls import ask_worker
 from mount.protocol.requests import StatusRequest, TopRequest
 from mount.system import mounts, run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
-from mount.system.shared_state import AGENT_FILE, RESCUE_FILE
+from mount.system.shared_state import AGENT_FILE, RESCUE_FILE, UPLOADED_FILE
 
 if TYPE_CHECKING:
     from mount.cli.checkpoints.run_status import RunStatus
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
 RUN_S = 25.0  # for the examination of a run; it may wait for the lease of a frozen node
 LOOKUP_S = 10.0  # longer than an election in etcd
 EXAMINER = "examiner"
+UPLOADED_NOTE_S = 7 * 86400.0
 RUN_PROBLEMS = 3
 TITLE = 17  # columns
 Lines = Iterator[tuple[str, str]]  # text and colour; "" for the default colour
@@ -295,10 +297,20 @@ def report_of(
         report["error"] = str(error)
     if (agent := agent_report(run)) is not None:
         report["bootstrap"] = agent
-        for note in sorted(run.path.parent.glob(f"{run.name}{run_dir.ASIDE}*/{RESCUE_FILE}")):
-            with contextlib.suppress(OSError):  # it is private
-                report["warnings"] = [*report.get("warnings", ()), note.read_text()]
+    if notes := list(_notes_of_asides(run)):
+        report["warnings"] = [*report.get("warnings", ()), *notes]
     return report
+
+
+def _notes_of_asides(run: run_dir.RunDir) -> Iterator[str]:
+    """Yields what has become of the files that the node has set aside, as far as it concerns this user."""
+    for note in sorted(run.path.parent.glob(f"{run.name}{run_dir.ASIDE}*/{RESCUE_FILE}")):
+        with contextlib.suppress(OSError):  # it is private
+            yield note.read_text()
+    with contextlib.suppress(OSError):
+        note = run.path / UPLOADED_FILE.format(os.getuid())
+        if time.time() < note.stat().st_mtime + UPLOADED_NOTE_S:
+            yield from note.read_text().splitlines()
 
 
 def agent_report(run: run_dir.RunDir) -> dict[str, Any] | None:
@@ -337,7 +349,7 @@ def report_lines(report: dict[str, Any], *, verbose: bool = False) -> Lines:
         yield from _bootstrap_lines(report["bootstrap"])
     if "durable" in report and durable is None and cluster is None:
         place = "memory and on its disk" if disk else "memory"
-        text = f"files are in this node's {place} only: a reboot loses them"
+        text = f"files are in this node's {place} only: a crash of the machine loses them"
         yield f"{text}; to keep them, mount with --durable or --cluster", ""
     for warning in report.get("warnings", ()):
         yield f"warning: {warning}", "yellow"

@@ -35,5 +35,7 @@ def main() -> None:
         say_warnings([] if answer is None else answer.rescue_lines())
         if answer is not None and answer.unsaved_count:
             changes = count_text(answer.unsaved_count, "change")
-            say_error(f"{run.mountpoint()}: {changes} only in RAM; mount it again before a reboot:")
+            say_error(
+                f"{run.mountpoint()}: {changes} only on this node; the next mount uploads them:"
+            )
             say_some([unsaved_line(each) for each in answer.unsaved], answer.unsaved_count)

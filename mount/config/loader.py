@@ -27,7 +27,9 @@ from mount.system.memory import memory_limit_bytes
 
 PREFIX = "CKPTFS_"
 FILE_VARIABLE = PREFIX + "CONFIG"
-OTHER_VARIABLES = frozenset(PREFIX + name for name in ("CONFIG", "RUN_DIR", "DEBUG", "DIR"))
+OTHER_VARIABLES = frozenset(
+    PREFIX + name for name in ("CONFIG", "RUN_DIR", "UNSAVED_DIR", "DEBUG", "DIR")
+)
 NOT_IN_THE_ENVIRONMENT = frozenset(["rules", "s3"])
 VARIABLE_NAMES = {"port": "first_port"}  # Kubernetes sets CKPTFS_PORT for a service called ckptfs
 FLAG_NAMES = {"token_ttl_s": "token_ttl"}

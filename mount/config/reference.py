@@ -29,7 +29,9 @@ Flags override environment variables, and these override the TOML file of `--con
 A reload can change only the keys marked *reload*. If another one has changed, it fails and changes nothing.
 
 `CKPTFS_RUN_DIR` is the directory for the internal files of mounts (default `/dev/shm/ckptfs-UID`; for root
-`/run/ckptfs`). `CKPTFS_DEBUG=1` shows tracebacks.
+`/run/ckptfs`). `CKPTFS_UNSAVED_DIR` is the directory on a disk to which a stop writes the files that have no
+other copy (default `~/.local/state/ckptfs/HOST/.unsaved`; for root `/var/lib/ckptfs/.unsaved`).
+`CKPTFS_DEBUG=1` shows tracebacks.
 
 ## Writing values
 

@@ -2,25 +2,21 @@
 
 Invariants:
 - A file that a program may still be writing is never taken for closed.
-- At a shutdown, the names also go to the system log, because the mount's own log is in RAM.
+- The names also go to the system log, because the mount's own log is in RAM.
 """
 
 import contextlib
 import logging
-import os
 import syslog
 from pathlib import Path
 
 import trio
 
-from fs import presence
 from fs.fuse.callers import unmounts
 from fs.fuse.takeover import OpenTable
-from fs.threads import run_in_thread
 from mount.control.handlers.drain import drain_before_exit, uploads_last
-from mount.daemon.supervision import units
 from mount.daemon.unstored_log import UnstoredLog
-from mount.monitoring.log_format import one_line
+from mount.monitoring.system_log import say_lasting
 from mount.node.node import Node
 from mount.protocol.answers import DrainAnswer
 from mount.system import mounts
@@ -113,20 +109,14 @@ class LastDrain:
             stored = "stored or " * bool(self._node.cluster and self._node.uploads)
             log.info("everything is %s%s%s", stored, safe, text)
             return
-        is_lost = await run_in_thread(units.is_shutting_down)
-        state = "lost at this shutdown" if is_lost else f"not {safe}"
         lines = [
-            f"{state}: {each.key} ({each.reason})"
+            f"not {safe}: {each.key} ({each.reason})"
             for each in answer.unsaved
             if each.state != SKIPPED
         ]
-        fate = "this shutdown loses them" if is_lost else "mount again before a reboot loses them"
-        lines.append(f"changes that exist only in this node's RAM: {answer.unsaved_count}; {fate}")
+        lines.append(f"changes that exist only on this node: {answer.unsaved_count}")
         for line in lines:
-            self._say(logging.WARNING, line, syslog.LOG_ERR)
+            self._say(logging.WARNING, line, syslog.LOG_WARNING)
 
     def _say(self, level: int, line: str, priority: int = syslog.LOG_NOTICE) -> None:
-        log.log(level, "%s", line)
-        if presence.exists(self._run.log) and os.path.samestat(os.fstat(2), self._run.log.stat()):
-            syslog.openlog("ckptfs", facility=syslog.LOG_DAEMON)
-            syslog.syslog(priority, one_line(f"{self._run.mountpoint()}: {line}"))
+        say_lasting(log, self._run, level, line, priority)

@@ -15,6 +15,7 @@ Invariants:
 - The port for other nodes stays open between two workers, so a refused connection shows that the mount has ended.
 - If the node's cluster has lost its store, the mount stays, and calls wait until the node has joined the next one
   (mount.cli.rejoin).
+- Before the supervisor exits, the files that have no other copy go to the local disk (mount.leftovers.reboots).
 - Two workers never serve at the same time: a worker opens the database only after the previous one has exited.
 - On a restart, the worker stops only after its successor has checked that it can take over. The old standby stays
   until the successor serves, and takes over if the successor fails.
@@ -41,6 +42,7 @@ from fs.errors import STORE_LOST
 from fs.fuse.takeover import may_lose_write
 from fs.syscalls import libc
 from mount.daemon.supervision.agent_process import AgentProcess
+from mount.daemon.supervision.leftovers import LeftoverCare
 from mount.daemon.supervision.rejoin_process import RejoinProcess
 from mount.daemon.supervision.restarts import Restarts
 from mount.daemon.supervision.shutdown import Shutdown
@@ -101,6 +103,7 @@ class Supervisor:
         self.store = StoreLink(self.run_dir)
         self.is_kept: bool = settings.get("is_kept", False)  # continues the mount in the store
         self.shutdown = Shutdown(self.run_dir, self.target, self.systemd, self.store)
+        self.leftovers = LeftoverCare(self.run_dir, self.config)
         self.signals = JobSignals() if self.is_job else SignalPipe()
         self.was_signalled = False  # with SIGTERM or SIGINT
         self.device_fd = -1
@@ -388,6 +391,8 @@ class Supervisor:
         self.lane = message["lane"]
         self.start_deadline_s = self.dead_since_s = None
         self.failures = 0
+        if (self.loss or not self.mounted) and not self.is_job:
+            self.leftovers.note_serving()
         if self.loss:
             log.warning("this node has joined the cluster that has the store now; calls go on")
         self.loss = self.problem = ""
@@ -421,7 +426,7 @@ class Supervisor:
         poll = select.poll()
         poll.register(self.device_fd, 0)
         if self.shutdown.is_in_last_drain:
-            log.warning("the worker has died during the last uploads; mount again before a reboot")
+            log.warning("the worker has died during the last uploads")
             return False
         if poll.poll(0):
             return False
@@ -658,7 +663,7 @@ def main() -> int:
         await_takeover(settings["inherited"])
     supervisor = Supervisor(settings)
     try:
-        return supervisor.run()
+        status = supervisor.run()
     except Exception:
         if supervisor.standby.is_running:
             log.exception("supervisor crashed")
@@ -671,3 +676,7 @@ def main() -> int:
         supervisor.agent.stop()
         if settings["is_new"] and not supervisor.mounted:
             arena.remove_all(supervisor.run_dir, keep_log=True)
+    # pods still use a mount whose new daemon has failed to start
+    if not (supervisor.is_job or (supervisor.is_kept and not supervisor.mounted)):
+        supervisor.leftovers.save(supervisor.shutdown.waits_for_disk)
+    return status

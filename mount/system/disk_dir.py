@@ -5,8 +5,8 @@
         owner.json             the run directory of that arena, and the boot
 
 Invariants:
-- Files are deleted only if their arena is discarded or gone: the machine has rebooted, or no arena links to them and no
-  worker has them locked.
+- Files are deleted only if their arena is discarded or gone: no arena links to them, not even a copy on the disk
+  (mount.system.disk_copy), and no worker has them locked.
 - A directory with anything else in it is refused, and stays as it is.
 - A disk that fails does not prevent a mount. A wrong setting does.
 """
@@ -25,7 +25,7 @@ from pathlib import Path
 
 from fs import presence
 from fs.errors import CkptfsError
-from mount.system import mounts
+from mount.system import disk_copy, mounts
 
 LINK, OWNER = "arena/disk", "owner.json"
 _OURS = re.compile(r"ckptfs-[0-9a-f]{16}")
@@ -227,8 +227,10 @@ def _user_of(files: Path) -> Path | None:
         base, boot_id = Path(owner["run_dir"]).parent, owner["boot_id"]
     except FileNotFoundError, ValueError, LookupError, TypeError:
         return None
-    runs = base.iterdir() if boot_id == _boot_id() and presence.is_dir(base) else ()
-    return next((run for run in runs if (own := linked(run)) and own.name == files.name), None)
+    runs = [*base.iterdir()] if boot_id == _boot_id() and presence.is_dir(base) else []
+    runs += disk_copy.copies_in(base)
+    users = (run for run in runs if (own := linked(run)) and own.name == files.name)
+    return next((base / run.name for run in users), None)
 
 
 def _family(run_path: Path) -> Path:

@@ -38,11 +38,11 @@ from fs.mount_table import MountInfo
 from mount.system import logind, mounts, namespaces
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.fuse_device import SOURCE_PREFIX, source_of
+from mount.system.shared_state import ASIDE as ASIDE
 from mount.system.unix_socket import short_address
 
 CONNECT_TIMEOUT_S = 10.0
 EXIT_TIMEOUT_S = 2.0  # for the worker to exit after its supervisor was killed
-ASIDE = ".aside-"  # follows the name of a mount whose files were set aside
 COMMANDS_SUFFIX = "+commands"  # of the socket that `ckptfs csi` gives to pods
 _PEER = struct.Struct("3i")  # struct ucred of unix(7): pid, uid, gid
 _NAME = re.compile(r"[A-Za-z0-9._-]+")

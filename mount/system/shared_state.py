@@ -5,11 +5,13 @@
 SHARED_FORMAT = 1
 # The same on a mount whose kernel sends the locks of fcntl(2), and has a file handle for each open.
 SHARED_FORMAT_WITH_LOCKS = 2
+ASIDE = ".aside-"  # follows the name of a mount whose files were set aside
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
 AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
 KERNEL_FILE = "kernel-state"  # of a mount that has joined another cluster (fs.fuse.kernel_state)
 BOARD_FILE = "board"  # of a job's node: "SESSION PLACE" of the board that admits nodes
 RESCUE_FILE = "rescued"  # of an arena that was set aside: a warning about its unsaved files
+UPLOADED_FILE = "uploaded-{}"  # for the user with this number: where the files of an aside are now
 OWNERS_FILE = "owners"  # of a job's node: the owners of the store for which its arena counts
 RELOAD_FILE = "reload.json"  # changed settings for the next worker

@@ -9,7 +9,7 @@ Invariants:
 import contextlib
 import functools
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -135,6 +135,19 @@ class LeftoverFiles:
                 self._free(contents)
         return left
 
+    def forget_stored(self) -> set[Path]:
+        """Evicts large stored files from a copy of the index. Returns their paths, which stay in the arena."""
+        stored = {
+            one.paths[0]
+            for one in self._contents()
+            if one.size > SMALL_BYTES and len(one.paths) == 1 and not one.is_retired
+            if not presence.is_symlink(one.paths[0]) and self.is_stored(one)
+        }
+        with self._index.transaction():
+            for path in stored:
+                self._index.set_cached(int(path.name), 0, 0)
+        return stored
+
     def newer_files(self) -> list[LeftVersion]:
         """Returns the contents that the store lacks, unless it has a later save. Changes nothing."""
         everything, policy = self._contents(), Policy([])
@@ -168,10 +181,13 @@ class LeftoverFiles:
             kind_of(key, contents.size) is WEIGHTS or (key and recognise(key)) for key in keys
         )
 
-    def keep_only_unsaved(self, policy: Policy | None) -> list[LeftVersion]:
+    def keep_only_unsaved(
+        self, policy: Policy | None, rescued: Collection[Path] = ()
+    ) -> list[LeftVersion]:
         """Returns the contents that stay, and names them in UNSAVED. No start can use the arena afterwards.
 
-        *policy*: None if the store is that of another run now, whose saves supersede nothing.
+        *policy*: None if the store is that of another run now, whose saves supersede nothing. *rescued*: the paths
+        of contents that the store's folder of unsaved files has.
         """
         links = [path for path in (self._arena / UNSAVED).rglob("*") if presence.is_file(path)]
         named: dict[tuple[int, int], list[Path]] = {}
@@ -180,7 +196,8 @@ class LeftoverFiles:
         left = []
         for contents in self._contents():
             names = named.get(_identity(contents.paths[0]), [])
-            if self.is_stored(contents) or (policy and self._is_superseded(contents, policy)):
+            is_stored = contents.paths[0] in rescued or self.is_stored(contents)
+            if is_stored or (policy and self._is_superseded(contents, policy)):
                 for link in names:
                     link.unlink()
                     with contextlib.suppress(OSError):

@@ -167,6 +167,17 @@ class Rescue:
             self._start_task(partial(self._run, own))
             await self._follow()
 
+    async def copy_ended(self) -> list[LeftVersion]:
+        """Makes one attempt for an arena that no worker has. Returns the contents that the store has now.
+
+        Empty files and symlinks go only with others. Raises StoreError.
+        """
+        files = LeftoverFiles(self._transfer.arena.root, self._transfer.index, self._store)
+        contents = [one for one in files.versions() if one.size and self._is_wanted(one)]
+        if contents and not await self._copy_rest(set()):
+            raise StoreError(self.problem or "another node has written the same file")
+        return contents
+
     async def _follow(self) -> None:
         while self._running is not None:
             self._running.deadline = trio.current_time() + UNWANTED_S

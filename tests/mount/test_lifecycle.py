@@ -143,7 +143,7 @@ def test_flags_override_the_config_file(prepared: Mount) -> None:
     config.write_text("size = '128MiB'\nforce_plain = true\n")
     name = ("--name", prepared.name, "--config", str(config))
     message = prepared.cli("mount", str(prepared.path), *name, "--size", "64MiB").stdout
-    assert "a reboot loses them" in message
+    assert "a crash of the machine loses them" in message
     status = prepared.status()
     assert status["lane"] == "plain"
     assert status["arena"]["size_bytes"] == 64 << 20
@@ -564,6 +564,7 @@ def test_as_a_user_without_root(prepared: Mount, nobody: pwd.struct_passwd) -> N
     python, libraries = readable_python(home)
     environment = prepared.env | {
         "CKPTFS_RUN_DIR": str(state / "run"),
+        "CKPTFS_UNSAVED_DIR": str(state / "unsaved"),
         "PYTHONPATH": str(libraries),
         "PYTHONDONTWRITEBYTECODE": "1",
     }

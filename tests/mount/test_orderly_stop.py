@@ -148,7 +148,7 @@ def test_log_names_all_files_that_stay_in_ram(make_mount, disk) -> None:
     wait_for_end(mount, supervisor)
     log = mount.log(1 << 20)
     assert all(f"not durable: f{number} (" in log for number in range(30))
-    assert "RAM: 31; mount again before a reboot loses them" in log
+    assert "only on this node: 31" in log
 
 
 @pytest.mark.parametrize("command", ["mount", "umount"])

@@ -183,6 +183,7 @@ class Mount:
             "PYTHONPATH": str(REPO_ROOT),
             **env,
             "CKPTFS_RUN_DIR": str(self.run_dir),
+            "CKPTFS_UNSAVED_DIR": env.get("CKPTFS_UNSAVED_DIR", str(self.run_dir / ".unsaved")),
             daemon_logs.COPIES_VARIABLE: str(base / "deleted-logs"),
         }
         self.closed = False

@@ -2,7 +2,8 @@
 
 Invariants:
 - However the mount has ended, a last drain follows, unless a command of ckptfs takes care of the files.
-- Only a `stop_grace_s` that the user has set, or a second signal, ends that drain while it advances.
+- Only a `stop_grace_s` that the user has set, or a second signal, ends that drain while it advances. So does a
+  shutdown that is running out of time, if the local disk has room for the files.
 """
 
 import fcntl
@@ -17,7 +18,7 @@ from mount.daemon.supervision.store_link import StoreLink
 from mount.daemon.supervision.systemd import Notifier
 from mount.daemon.supervision.units import is_shutting_down
 from mount.daemon.supervision.worker_process import Worker
-from mount.system import fuse_device
+from mount.system import disk_copy, fuse_device
 
 log = logging.getLogger("ckptfs.supervisor")
 
@@ -27,6 +28,8 @@ BRIEF_DRAIN_S = 5.0  # before a handover: the files stay, and a running job neve
 MIN_DETACHED_S = 1.0  # after the unmount, for processes that still have files open
 REPORT_S = 15.0  # after the time of the last drain, for the worker to name the files that are left
 KILL_S = 90.0  # at a shutdown, systemd gives programs this long
+# At a shutdown, uploads leave the remaining time to the local disk. Only root has a stop unit, which gets 25 min.
+ROOT_UPLOADS_S, USER_UPLOADS_S = 900.0, 30.0
 
 
 class Shutdown:
@@ -49,6 +52,7 @@ class Shutdown:
         self._stop_until_s: float | None = None  # unmounted, but maybe still in use
         self._round_s = math.inf  # of one drain while the mount exists
         self._uploads_until_s = math.inf
+        self._disk_from_s = math.inf
         self.is_in_last_drain = False
         self._is_unmounted = False  # the kernel has ended the connection
 
@@ -67,6 +71,9 @@ class Shutdown:
             self.limit_uploads(worker, grace_s)
         elif is_shutting_down():
             grace_s = KILL_S  # a job may save once more
+            self._disk_from_s = time.monotonic() + (
+                USER_UPLOADS_S if os.getuid() else ROOT_UPLOADS_S
+            )
         if self.is_in_last_drain:
             return
         log.info("draining: copying files that have no other replica, then stopping")
@@ -99,9 +106,7 @@ class Shutdown:
         if self.is_handed_over or self._has_caretaker():
             return False
         if worker is None or not worker.serving:
-            log.warning(
-                "no worker can upload the remaining files; mount again before a reboot loses them"
-            )
+            log.warning("no worker can upload the remaining files")
             return False
         self.is_in_last_drain, self._is_unmounted = True, is_unmounted
         self._systemd.notify("STOPPING=1", "STATUS=unmounted; storing the remaining files")
@@ -112,6 +117,11 @@ class Shutdown:
         left_s = max(0.0, self._uploads_until_s - time.monotonic())
         limit = {"timeout_s": min(left_s, 86400.0), "while_advancing": math.isinf(left_s)}
         worker.send({"type": "drain", "is_last": True, "is_unmounted": self._is_unmounted} | limit)
+
+    def waits_for_disk(self) -> bool:
+        """Returns whether the supervisor is the one to write the files to the disk, and asks systemd for the time."""
+        self._systemd.notify(f"EXTEND_TIMEOUT_USEC={round(KILL_S * 1e6)}", "WATCHDOG=1")
+        return not (self.is_handed_over or self._has_caretaker())
 
     def _has_caretaker(self) -> bool:
         """Returns whether a command that unmounts, or mounts again, has locked the run directory (mount.lifecycle)."""
@@ -131,6 +141,11 @@ class Shutdown:
         """Takes the steps that are due. Returns False if the mount, or its last drain, has ended."""
         if self.is_handed_over:
             return False
+        if now_s > self._disk_from_s:
+            self._disk_from_s = math.inf
+            if disk_copy.has_room(self._run_dir):
+                self._grace_until_s = now_s
+                self.limit_uploads(worker, 0.0)
         if (self.is_draining or self.is_in_last_drain) and math.isinf(self._uploads_until_s):
             self._systemd.notify(f"EXTEND_TIMEOUT_USEC={round(KILL_S * 1e6)}")
         if self.is_in_last_drain:

@@ -398,7 +398,7 @@ def test_unit_waits_for_a_store_with_nofail(site: Site) -> None:
     node.run(f"systemctl stop ckptfs@ckpt {SHARED}; test -e /srv/run/step_4/.metadata")
 
 
-def test_journal_names_the_files_that_a_shutdown_loses(site: Site) -> None:
+def test_files_that_the_store_refuses_survive_a_reboot(site: Site) -> None:
     (node,) = site.boot(1)
     node.login(f"CKPTFS_UMOUNT_DRAIN_S=3 ckptfs mount /ckpt {site.options}")
     with site.refuse_uploads():
@@ -409,8 +409,10 @@ def test_journal_names_the_files_that_a_shutdown_loses(site: Site) -> None:
         node.wait_until_off()
     node.power_on()
     node.wait_for_boot()
-    lost = re.findall(r"/ckpt: lost at this shutdown: run/(\d+)\.bin", node.journal(-1))
-    assert sorted(map(int, lost)) == list(range(1, 31))
+    named = re.findall(r"/ckpt: not durable: run/(\d+)\.bin", node.journal(-1))
+    assert sorted(map(int, named)) == list(range(1, 31))
+    node.login(f"ckptfs mount /ckpt {site.options} && ckptfs wait /ckpt/run")
+    assert site.stored("run") == {f"{number}.bin" for number in range(1, 31)}
 
 
 def main() -> int:

@@ -11,10 +11,15 @@ import pytest
 
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.owner import read_owner
+from mount.system import disk_copy
 from tests.mount.bootstrap.test_members import wait_for_text
+from tests.mount.control.test_permissions import as_user
+from tests.mount.test_reboots import erase_ram
 from tests.support.waiting import DEADLINE, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.services]
+
+OWNER = 4001
 
 
 class Site:
@@ -142,13 +147,51 @@ def test_a_node_that_has_lost_the_store_joins_the_new_cluster(site):
         lambda: [w for w in a.mount.status().get("warnings", ()) if "lost the store" in w],
         "the warning",
     )
-    subprocess.run(re.search(r"to keep them: (.*?);", warning)[1], shell=True, check=True)
+    subprocess.run(re.search(r"to copy them yourself: (.*?);", warning)[1], shell=True, check=True)
     (rescued,) = b.path.glob("unsaved-*")
     assert [(path.name, path.read_text()) for path in rescued.iterdir()] == [
         ("unsaved.tmp", "only in RAM")
     ]
     a.mount.cli(*re.search(r"to erase them: ckptfs (.*)", warning)[1].split())
     assert a.state.is_enrolled() and "lost the store" not in str(a.mount.status()["warnings"])
+
+
+def test_files_that_were_set_aside_reach_the_store_and_their_owner(site):
+    (a,) = site.start("a")
+    save(a, "stored", "durable")
+    with open(a.path / "stored.log", "wb", buffering=0) as log:
+        away = site.store.rename(site.store.with_name("away"))
+        log.write(b"never closed")
+        os.fchown(log.fileno(), OWNER, OWNER)
+        send([a], signal.SIGSTOP)
+        away.rename(site.store)
+        site.start("b", "--take-over")
+        send([a], signal.SIGCONT)
+        wait_until(lambda: [*site.store.glob("unsaved-*/stored.log*")], "the upload", 0.2)
+        with pytest.raises(OSError):
+            log.close()
+    (copy,) = site.store.glob("unsaved-*/*")
+    assert (copy.read_bytes(), copy.stat().st_uid) == (b"never closed", OWNER)
+    wait_until(lambda: not [*a.mount.run_dir.glob("*.aside-*")], "the end of the aside")
+    for uid, is_told in ((OWNER, True), (OWNER + 1, False)):
+        assert (copy.parent.name in as_user(a.mount, uid)("status", str(a.path))[1]) == is_told
+
+
+def test_last_node_brings_its_files_over_a_reboot(site, tmp_path):
+    a = site.node("a")
+    a.mount.env[disk_copy.VARIABLE] = str(tmp_path / "unsaved")
+    options = "--cluster", "auto", "--durable", site.store
+    a.start(*options)
+    save(a, "stored", large := "durable" * 10**6)
+    with open(a.path / "new", "w") as file:
+        away = site.store.rename(site.store.with_name("away"))
+        file.write("only here")
+    assert a.mount.cli("umount", str(a.path), "--no-drain", check=False).returncode == 6
+    away.rename(site.store)
+    erase_ram(a.mount)
+    a.start(*options)
+    assert [(a.path / name).read_text() for name in ("new", "stored")] == ["only here", large]
+    site.await_stored("new", "only here")
 
 
 def write_rules(site):
