@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (cf25ab62af96). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (29b35d9642df). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
@@ -121,6 +121,8 @@ spec:
               [ -z "$zone" ] || export CKPTFS_DOMAIN="${CKPTFS_DOMAIN-within=$zone}"
               # When the node is short of memory, the kernel kills other pods first.
               echo -997 2>/dev/null >/proc/self/oom_score_adj
+              # A stop writes the files that have no other copy to the node's disk.
+              export CKPTFS_UNSAVED_DIR="${CKPTFS_UNSAVED_DIR-/var/lib/ckptfs-node/.unsaved}"
               # Size of the cache: the memory request below minus 1 GiB for ckptfs itself.
               exec ckptfs mount /mnt/ckptfs/ckpt --name ckpt --size "$((REQUESTED_MIB - 1024))MiB" \
                 --config /etc/ckptfs/config/ckptfs.toml --foreground

@@ -140,6 +140,10 @@ spec:
               [ -z "$zone" ] || export CKPTFS_DOMAIN="${CKPTFS_DOMAIN-{{ if .Values.spreadZones }}zone{{ else }}within{{ end }}=$zone}"
               {{- end }}
               {{- include "ckptfs.avoidOomKill" . | nindent 14 }}
+              {{- if not $hasEtcd }}
+              # A stop writes the files that have no other copy to the node's disk.
+              export CKPTFS_UNSAVED_DIR="${CKPTFS_UNSAVED_DIR-/var/lib/ckptfs-node/.unsaved}"
+              {{- end }}
               # Size of the cache: the memory request below minus 1 GiB for ckptfs itself.
               exec ckptfs mount /mnt/ckptfs/ckpt --name ckpt --size "$((REQUESTED_MIB - 1024))MiB" \
                 --config /etc/ckptfs/config/ckptfs.toml --foreground

@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (67391f522719). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (2e00bfd60549). Edit only a copy.
 # Runs ckptfs on every node that its nodeSelector matches, and mounts it on /mnt/ckptfs/ckpt (docs/kubernetes.md).
 apiVersion: v1
 kind: Namespace
