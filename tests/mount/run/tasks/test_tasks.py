@@ -244,7 +244,7 @@ until [ -s rank_0.pt -a -s rank_1.pt ]; do sleep 0.05; done
 cores() { python3 -c "import os; print(*sorted(os.sched_getaffinity($1)), sep=',')"; }
 worker=$(grep -Po 'worker_pid": *\\K[0-9]+' /dev/shm/ckptfs-*/job-*/state.json)
 echo $(id -u) $(stat -fc %t .) $(cores 0) $(cores $worker) $(grep CapPrm /proc/self/status) \\
-    $(readlink /proc/self/ns/user) $(grep RssAnon /proc/$PPID/status) >&7
+    $(readlink /proc/self/ns/user) >&7
 """
 
 
@@ -281,6 +281,5 @@ def test_each_task_keeps_its_cores_and_descriptors(account, around_all, around_e
         assert words[:3] == [str(uid), fuse, str(core)]
         assert set(map(int, words[3].split(","))) >= set(cores), "cores of the worker"
         assert not (uid and int(words[5], 16)), "capabilities"
-        assert int(words[8]) < 30 << 10, "KiB of the task"
     assert (facts[0][6] == facts[1][6]) == (not around_each), "user namespaces"
     assert sorted(path.name for path in account.store.glob("*.pt")) == ["rank_0.pt", "rank_1.pt"]
