@@ -142,8 +142,11 @@ class Edits:
     def is_foreign(self, recorded: Attr) -> bool:
         """Returns whether a file has the newest version, and another node has written that."""
         published = self._inodes.cache.published(self._inodes.ino(recorded.ino))
-        is_newest = published is not None and published.version == recorded.version
-        return is_newest and arena_of(recorded.version) != self._inodes.me.arena
+        if published is None or published.version != recorded.version:
+            return False
+        # O_EXCL publishes a name without a version, which its first close must give it
+        writer = arena_of(recorded.version) if recorded.version else published.writer
+        return writer != self._inodes.me.arena
 
     async def has_stores(self, recorded: Attr) -> bool | None:
         """Returns whether a mapping has changed a file that has the size and mtime of its version. None: unknown."""
