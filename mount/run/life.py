@@ -79,6 +79,9 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
             entry = JobEntry(directory, run, mount.claim, presence, step)
         else:  # jobs take turns only under --over, so a second one on this node fails at once
             lock_fd = _reserve_name(stack, mount, step, patience_s=0)
+            if settings.store_directory and mount.claim is not None and not mount.takes_over:
+                store = Path(settings.store_directory)
+                JobEntry(store, run, mount.claim, presence, step).require_no_bare_job()
 
         # 1. Meet the other nodes of the step.
         meeting = meet(
@@ -93,15 +96,12 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
 
         # 2. Claim the directory, or join the step that has it, or run without a mount.
         if entry is not None:
-            # only a mount uploads the files that an earlier start has left in RAM
-            has_ram = os.access(run.path, os.X_OK) and run.has_data()
-            has_ram = has_ram or other_names.last_start(run, settings) is not None
-            why_bare = "" if has_ram else allocation.why_ranks_miss_mount(step, mount.command)
+            why_bare = partial(_why_no_mount_is_wanted, mount, step)
             action, meeting = entry.take_turn(
                 meeting, settings, obstacle=obstacle, why_bare=why_bare, takes_over=mount.takes_over
             )
             if action is Action.FALL_BACK:
-                fallback.agree(meeting, mount, arguments.loaded, directory, entry.survey)
+                fallback.agree(meeting, mount, arguments.loaded, directory, entry)
                 presence.enter(Phase.BARE)
             if action in (Action.BARE, Action.FALL_BACK):
                 starting.close()
@@ -163,6 +163,19 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
         if team.is_dropped:
             return leave.dropped()
         return leave.after_upload(upload, keeps=keeps, is_unwritten=is_unwritten)
+
+
+def _why_no_mount_is_wanted(mount: JobMount, step: JobStep) -> str:
+    """Call it when no other job uses the directory. Only a mount uploads what an earlier start has left in RAM."""
+
+    def has_ram() -> bool:
+        has_own = os.access(mount.run.path, os.X_OK) and mount.run.has_data()
+        return has_own or other_names.last_start(mount.run, mount.settings) is not None
+
+    if (why := allocation.why_ranks_miss_mount(step, mount.command)) and has_ram():
+        with places.reserved(mount.run, CLAIM_S):  # the last job may still be freeing it
+            return "" if has_ram() else why
+    return why
 
 
 def _reserve_name(

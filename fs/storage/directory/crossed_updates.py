@@ -1,4 +1,4 @@
-"""Finds the transactions of other jobs that were running during the upload of an updated file.
+"""Finds the transactions of other programs that were running during the upload of an updated file.
 
 An upload cannot know every kind of lock, and a directory has no conditional rename. So it watches the file for as long
 as a transaction may take. The other job then either writes to the replaced file, or overwrites the uploaded one.
@@ -186,7 +186,11 @@ class CrossedUpdates:
                     os.fchmod(fd, model.st_mode & 0o666)
                 os.fsync(fd)
         except OSError as error:
-            log.warning("cannot keep a version of %s that two jobs have updated: %s", key, error)
+            log.warning(
+                "cannot keep a version of %s that two programs have updated: %s", key, error
+            )
             return ""
-        log.warning("two jobs have updated %s at once; compare it with %s", key, os.fsdecode(name))
+        log.warning(
+            "two programs have updated %s at once; compare it with %s", key, os.fsdecode(name)
+        )
         return name.decode(errors="replace")

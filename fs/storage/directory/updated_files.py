@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 
 import xxhash
 
-from fs.storage.base import HIDDEN, ObjectInfo
+from fs.storage.base import ObjectInfo
 from fs.storage.checksums import Digests
 from fs.storage.directory.appending import has_checksums
 from fs.storage.directory.attributes import is_plain
@@ -37,8 +37,6 @@ from fs.storage.directory.tree import Tree, descriptor, last_name
 
 SHARED_MEMORY, LOCK = "-shm", ".lock"
 SUFFIXES = ("", "-journal", "-wal", ".wal", SHARED_MEMORY, LOCK)
-# Notes in the hidden folder: of a job that runs without the mount, and of the end of one.
-BARE_NOTE, BARE_END_NOTE = "bare.", "bare-end-"
 RECENT_S = 60.0  # the mount may not have followed a change of this age
 MAX_FILES = 16_384
 _WHOLE_FILE = struct.Struct("h30x")  # struct flock
@@ -65,6 +63,11 @@ class UpdatedFile:
     has_commits: bool = False
     base: tuple[int, int] | None = None
     uploading: threading.Lock = field(default_factory=threading.Lock)
+
+    def may_commit_after(self, stored_ns: int) -> bool:
+        """Returns whether the changes after the stored version with this mtime may be commits."""
+        # The job has read results.json at its start, and has only overwritten it since.
+        return self.is_certain or stored_ns / 1e9 <= self.noted_s + TRANSACTION_S
 
 
 class UpdatedFiles:
@@ -109,27 +112,6 @@ class UpdatedFiles:
         return ".conflict-" in key and last_name(key) in list(self._tree.forks.values())
 
     # these do
-
-    def counts(self, file: UpdatedFile, stored_ns: int) -> bool:
-        """Returns whether the changes after the stored version with this mtime may be commits."""
-        if file.is_certain:
-            return True
-        # The job has read results.csv at its start, and has only appended since.
-        is_stored = stored_ns / 1e9 > file.noted_s + TRANSACTION_S
-        return not is_stored and self.has_other_job(file.noted_s - RECENT_S)
-
-    def has_other_job(self, since_s: float) -> bool:
-        """Returns whether a job has run directly on the directory since then."""
-        with contextlib.suppress(OSError), self._tree.directory(f"{HIDDEN}/") as folder:
-            for name in os.listdir(folder):
-                if os.fsdecode(name).startswith((BARE_NOTE, BARE_END_NOTE)):
-                    try:
-                        with descriptor(folder + name) as fd:  # this makes NFS ask its server
-                            if os.fstat(fd).st_mtime > since_s:
-                                return True
-                    except FileNotFoundError:
-                        return True  # it has just ended
-        return False
 
     @contextlib.contextmanager
     def locked(self, key: str) -> Iterator[bool]:

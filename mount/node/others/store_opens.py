@@ -18,7 +18,6 @@ import mmap
 import os
 import resource
 import stat
-import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -33,7 +32,6 @@ from fs.metadata.following_catalog import FollowingCatalog
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectInfo, ObjectMissing, OpenFile, PlainDirectory, StoreError
 from fs.storage.directory.attributes import has_grown, is_plain
-from fs.storage.directory.updated_files import RECENT_S, updates_of
 from fs.syscalls import memfd_create
 from fs.threads import run_in_thread
 from fs.types import Attr
@@ -321,7 +319,7 @@ class StoreOpens:
             for row in rows:
                 if await self._call(self._is_recorded, row):
                     return
-            if not is_read and await self._builds_on_old_bytes(keys):
+            if not is_read and any(map(self.updates.is_rewritten, keys)):
                 return  # so its upload finds the conflict
             if not (self._has_changed(attr) or self._core.open_files.is_open(attr.ino)):
                 differs.set()
@@ -331,13 +329,6 @@ class StoreOpens:
         finally:
             self._overdue.discard(done)
             done.set()
-
-    async def _builds_on_old_bytes(self, keys: list[str]) -> bool:
-        """Returns whether the job has just read a file that another job may have changed."""
-        updates = updates_of(self._store)
-        if updates is None or not any(map(self.updates.was_just_read, keys)):
-            return False
-        return await self._call(updates.has_other_job, time.time() - RECENT_S)
 
     def _is_recorded(self, row: StoredObject) -> bool:
         """Returns whether the store still has an object. Blocks."""

@@ -3,7 +3,7 @@
 The worker sees neither the locks of a single mount, nor whether a file serves as one. So it goes by these signs:
 - A file that is opened for reading and writing, and keeps its contents, is a database.
 - A file that is read, appended to and synced is a journal.
-- Any other file that is changed right after a read counts only beside another job, because a user takes no lock.
+- A file that is overwritten or replaced right after a read may be a counter or a list of results.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ _KIND = os.O_ACCMODE | os.O_TRUNC | os.O_APPEND | os.O_EXCL
 class _Read(NamedTuple):
     at_s: float
     size: int
+    is_rewritten: bool = False
 
 
 class _Announced(NamedTuple):
@@ -52,14 +53,25 @@ class StoreUpdates:
             key in self._told for key in self._core.paths.current_keys(ino)
         )
 
-    def was_just_read(self, key: str) -> bool:
+    def _was_just_read(self, key: str) -> bool:
         read = self._reads.get(key)
         return read is not None and trio.current_time() < read.at_s + TRANSACTION_S
+
+    def is_rewritten(self, key: str) -> bool:
+        """Returns whether the job overwrites a file with contents that may build on its last read."""
+        return self._was_just_read(key) and self._reads[key].is_rewritten
 
     def before_open(self, ino: int, flags: int) -> None:
         if flags & _KIND == os.O_RDWR:
             keys = self._core.paths.current_keys(ino)
             self.databases.extend({*keys}.difference(self.databases))
+        elif flags & os.O_ACCMODE != os.O_RDONLY and not flags & os.O_APPEND:
+            for key in filter(self._may_build_on_read, self._core.paths.current_keys(ino)):
+                self._reads[key] = self._reads[key]._replace(is_rewritten=True)
+
+    def _may_build_on_read(self, key: str) -> bool:
+        # a job resumes, and saves at once
+        return self._was_just_read(key) and kind_of(key) not in (WEIGHTS, POINTER)
 
     async def after_open(self, ino: int, flags: int) -> None:
         for key in self._core.paths.current_keys(ino):
@@ -67,7 +79,7 @@ class StoreUpdates:
                 self._note_read(key, ino)
             elif flags & _KIND == os.O_RDWR:
                 await self._tell(key, is_certain=True, base=self._base_of(ino))
-            elif self.was_just_read(key) and not flags & os.O_APPEND:
+            elif self._may_build_on_read(key) and not flags & os.O_APPEND:
                 await self._tell(key, is_certain=False)
 
     async def before_version(self, ino: int, *, is_synced: bool) -> None:
@@ -76,20 +88,15 @@ class StoreUpdates:
         flags = open_files.writer_flags(ino)
         if flags & os.O_TRUNC:
             return
-        # open(path, "a+"), whose reads passthrough hides; or an open under an earlier worker
-        may_read = open_files.may_be_mapped(ino) and not flags & os.O_EXCL
-        is_seen = ino in self._core.kernel.calls.read_by_writers
-        is_hidden = ino not in open_files.plain_writers or not flags
+        may_read = open_files.may_be_mapped(ino) and not flags & os.O_EXCL  # open(path, "a+")
+        has_read = may_read and ino in self._core.kernel.calls.read_by_writers
         for key in self._core.paths.current_keys(ino):
-            if flags & _KIND == os.O_RDWR:
+            has_grown = self._was_just_read(key) and self._reads[key].size != self._size_of(ino)
+            if flags & _KIND == os.O_RDWR or (is_synced and (has_grown or has_read)):
                 await self._tell(key, is_certain=True)
-            elif self.was_just_read(key) and self._reads[key].size != self._size_of(ino):
-                await self._tell(key, is_certain=is_synced)
-            elif may_read and (is_seen or is_hidden):
-                await self._tell(key, is_certain=is_synced and is_seen)
 
     async def before_replace(self, parent: int, name: bytes) -> None:
-        if (key := self._core.paths.key(parent, name)) and self.was_just_read(key):
+        if (key := self._core.paths.key(parent, name)) and self._may_build_on_read(key):
             await self._tell(key, is_certain=False)
 
     def _size_of(self, ino: int) -> int:
@@ -114,8 +121,6 @@ class StoreUpdates:
     async def _tell(
         self, key: str, *, is_certain: bool, base: tuple[int, int] | None = None
     ) -> None:
-        if not is_certain and kind_of(key) in (WEIGHTS, POINTER):
-            return  # a job resumes, and saves at once
         now_s, told = trio.current_time(), self._told.get(key)
         if (
             told

@@ -1,6 +1,6 @@
 """Lets a start enter a covered directory that other jobs and steps may use (mount.run.claiming.turns).
 
-    turn.SESSION.ACTION=RUNNING    the decision. RUNNING: the session to join. The text: why the step cannot mount
+    turn.SESSION.ACTION=RUNNING    the decision. RUNNING: the session to join. The text: why the step has no mount
 
 Invariants:
 - The first node decides for all, before any takes a lock or touches its RAM.
@@ -14,8 +14,8 @@ import os
 import random
 import secrets
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -27,7 +27,7 @@ from fs.storage.boards import ERRORS, DirectoryBoard, make_hidden
 from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, Silence, judge_life
 from fs.storage.process import Process
 from mount.config.settings import Settings
-from mount.console.output import say_error, say_warnings, unicode_text
+from mount.console.output import count_text, say_error, size_text, unicode_text
 from mount.run.claiming.claim import JobClaim
 from mount.run.claiming.presence import (
     StartPresence,
@@ -44,22 +44,18 @@ from mount.run.scheduler.allocation import job_of, restarts_of
 from mount.run.scheduler.step import JobStep
 from mount.system.run_dir import RunDir
 
-if TYPE_CHECKING:
-    from mount.run.claiming.owner_uploads import OwnerUploads
-
 POLL_S, KNOCK_S = 1.0, 5.0
-CATCH_UP_S = 120.0  # a rule may delay an upload for an hour
+_REMEDY = "give each job its own directory, or pass --read-only if this one only reads"
 _AWAITED = {
     Phase.ASKING: "to mount",
     Phase.STARTING: "to mount",
-    Phase.RUNNING: "to answer, and to upload its closed files",
     Phase.STOPPING: "to end after its signal",
     Phase.UPLOADING: "to upload its last files",
 }
 
 
 class OtherStarts:
-    """Follows the starts on *board* that matter to *me*. Create it before the nodes meet.
+    """Follows the starts on *board* other than *me*. Create it before the nodes meet.
 
     `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist,
     with the time of that proof.
@@ -84,7 +80,7 @@ class OtherStarts:
 
     def _look(self) -> list[JobStart]:
         starts = []
-        for start, touched_s in read_starts(self._board, self._me.job).items():
+        for start, touched_s in read_starts(self._board).items():
             if start.id == self._me.id:
                 continue
             if self._life_of(start, touched_s).is_over:
@@ -126,7 +122,7 @@ class OtherStarts:
 class JobEntry:
     """One node's way into *directory*. Create it before the nodes meet.
 
-    `survey`: of all nodes, after `take_turn`. Only the first node has more of it than the obstacle.
+    After `take_turn`, the first node has the `survey` of all nodes, and `why_bare` explains FALL_BACK.
     """
 
     def __init__(
@@ -145,16 +141,32 @@ class JobEntry:
         self._me = JobStart(secrets.token_hex(8), job, restarts, process=Process.of(os.getpid()))
         self._others = OtherStarts(self._board, self._me, claim)
         self._presence = presence
-        self._uploads: OwnerUploads | None = None
-        self._catch_up_until_s = 0.0
         self.survey = Survey()
+        self.why_bare = ""
 
     def runs_bare(self) -> bool:
         """Returns whether a start of this job has no mount, and has shown a sign of life since an earlier call."""
         with contextlib.suppress(OSError):
-            starts = self._others.find(set())
-            return any(one.phase is Phase.BARE and one.id in self._others.alive for one in starts)
+            own = [one for one in self._bare_starts() if one.job == self._me.job]
+            return any(one.id in self._others.alive for one in own)
         return False
+
+    def _bare_starts(self) -> list[JobStart]:
+        return [one for one in self._others.find(set()) if one.phase is Phase.BARE]
+
+    def require_no_bare_job(self) -> None:
+        """Takes the place of `take_turn` for a mount that does not cover the directory. Raises CkptfsError."""
+        notice = WaitNotice(3 * BEAT_S)
+        with contextlib.suppress(OSError):  # the mount explains a broken store
+            while starts := self._bare_starts():
+                name = self._name(starts[0])
+                if starts[0].id in self._others.alive:
+                    raise CkptfsError(
+                        f"{self._directory}: {name} runs there without a mount, and would share no locks with this "
+                        f"job; {_REMEDY}"
+                    )
+                notice.update(f"{name} in {self._directory} to answer")
+                pause_start(POLL_S)
 
     def take_turn(
         self,
@@ -162,12 +174,12 @@ class JobEntry:
         settings: Settings,
         *,
         obstacle: str,
-        why_bare: str,
+        why_bare: Callable[[], str],
         takes_over: bool,
     ) -> tuple[Action, Meeting]:
         """Returns the action of all nodes, and the meeting of their cluster. Raises CkptfsError, OSError.
 
-        *obstacle*: why this node cannot mount. *why_bare*: why the step wants no mount. Both may be "".
+        *obstacle*: why this node cannot mount. *why_bare*: returns why the step wants no mount. Both may be "".
         After BARE, the meeting is closed.
         """
         if meeting.is_late and not obstacle:
@@ -180,33 +192,44 @@ class JobEntry:
             if meeting.is_first:
                 session = meeting.session if meeting.step.job_nodes else ""
                 self._me = replace(self._me, places=survey.places, session=session)
-                free = set(survey.free)
-                turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting, free, why_bare)
-                action, session = turn.action, turn.cause.session if turn.cause else ""
-                self._announce(turn, why_bare)
-                if survey.obstacle and action is not Action.BARE:
-                    action = Action.FALL_BACK
-                meeting.post("turn", f"{action.value}={session}", unicode_text(survey.obstacle))
+                turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting)
+                self._announce(turn)
+                action, why = self._with_reason(turn, why_bare)
+                session = turn.cause.session if turn.cause else ""
+                meeting.post("turn", f"{action.value}={session}", unicode_text(why))
             whom = f"node {meeting.first}, which looks for other jobs in {self._directory}"
             meeting.wait_until(whom, lambda: meeting.posted("turn"))
             word, _, session = (words := min(meeting.posted("turn"))).partition("=")
             action = Action(word)
             if action is Action.FALL_BACK:
-                self.survey = survey._replace(obstacle=meeting.await_text("turn", words))
+                self.why_bare = meeting.await_text("turn", words)
             if action in (Action.MOUNT, Action.CONTEND, Action.FALL_BACK):
                 leaving.pop_all()
                 return action, meeting
             return action, meeting.joined(session) if action is Action.JOIN else meeting
 
-    def _decide(self, meeting: Meeting, free: set[str], why_bare: str) -> Turn:
+    def _with_reason(self, turn: Turn, why_bare: Callable[[], str]) -> tuple[Action, str]:
+        """Returns the action for all nodes, and why it leads to no mount."""
+        (action, cause), why = turn, self.survey.obstacle
+        if action is Action.BARE and cause is not None:
+            remedy = "a directory of its own would give this job the speed"
+            why = why or f"{self._name(cause)} runs there without a mount; {remedy}"
+            if cause.job == self._me.job:  # that step has prepared the directory
+                say_error(bare_line(self._directory, why))
+                return action, why
+        elif action is Action.MOUNT:
+            why = why or why_bare()
+        return Action.FALL_BACK if why else action, why
+
+    def _decide(self, meeting: Meeting) -> Turn:
         with contextlib.suppress(*ERRORS):  # the mount explains a full or broken store
             if not presence.exists(self._board.path):
                 make_hidden(self._claim.store)
-        notice, shown = WaitNotice(3 * BEAT_S), None
+        notice, queued, shown = WaitNotice(3 * BEAT_S), WaitNotice(0), None
         failing = Stopwatch()
         for pause_s in pauses():
             try:
-                others = self._others.find(free)
+                others = self._others.find(set(self.survey.free))
             except OSError as error:
                 # NFS also answers ESTALE for a note that was just replaced
                 if not is_outage(error, failing.look()):
@@ -215,15 +238,11 @@ class JobEntry:
                 pause_start(POLL_S)
                 continue
             failing = Stopwatch()
-            turn = choose_turn(self._me, others, self._others.alive, wants_mount=not why_bare)
+            turn = choose_turn(self._me, others, self._others.alive)
             action, cause = turn
             if action is Action.JOIN and cause is not None and self.survey.obstacle:
                 if cause.id in self._others.alive:
                     raise _cannot_join(self.survey.obstacle)
-                action = Action.WAIT
-            # train.py saves step_500, and submits its evaluation or its successor
-            is_paused = cause is not None and cause.id in self._others.paused
-            if self._awaits_uploads(cause) and action is Action.BARE and not is_paused:
                 action = Action.WAIT
             was_shown, shown = shown, phase_for(action)
             self._presence.show(shown and replace(self._me, phase=shown))
@@ -235,21 +254,25 @@ class JobEntry:
                 return turn
             if action is Action.JOIN:
                 meeting.pause(notice, self._awaited(cause), 0)  # the board may refuse the request
-            notice.update(self._awaited(cause))
+            if not self._runs_as_other_job(cause):
+                notice.update(self._awaited(cause))
+            elif cause.id in self._others.paused:
+                # Slurm resumes it only after the end of this job
+                raise CkptfsError(
+                    f"{self._directory}: {self._name(cause)} has the mount, and is suspended; resume or cancel it, "
+                    f"{_REMEDY}"
+                )
+            else:
+                queued.update(
+                    f"the end of {self._name(cause)}, because two jobs in {self._directory} would share no locks; "
+                    f"{_REMEDY}"
+                )
             pause_start(min(pause_s, POLL_S) * random.uniform(0.5, 1))
         return Turn(Action.CONTEND)
 
-    def _awaits_uploads(self, other: JobStart | None) -> bool:
-        """Looks at the uploads of a start. Returns whether this one waits for files that were closed before it."""
-        if other is None or other.id not in self._others.earlier:
-            return False
-        if self._uploads is None:
-            from mount.run.claiming.owner_uploads import OwnerUploads  # slow to import
-
-            self._uploads = OwnerUploads(self._directory)
-            self._catch_up_until_s = time.monotonic() + CATCH_UP_S
-        self._uploads.look()
-        return not self._uploads.has_caught_up() and time.monotonic() < self._catch_up_until_s
+    def _runs_as_other_job(self, other: JobStart) -> bool:
+        is_running = other.phase is Phase.RUNNING and other.id in self._others.alive
+        return is_running and not other.is_of_job(self._me)
 
     def _name(self, other: JobStart) -> str:
         if other.is_of_job(self._me):
@@ -257,13 +280,17 @@ class JobEntry:
         return f"job {other.job}" if other.job else "another job"
 
     def _awaited(self, other: JobStart) -> str:
-        is_sibling = other.phase is Phase.RUNNING and other.is_of_job(self._me)
-        aim = "to answer" if is_sibling else _AWAITED.get(other.phase, "to answer")
-        progress = self._uploads.progress() if self._uploads and not is_sibling else ""
-        return f"{self._name(other)} in {self._directory} {aim}{progress}"
+        aim = _AWAITED.get(other.phase, "to answer")
+        if other.phase in (Phase.STOPPING, Phase.UPLOADING):
+            from mount.login.job import read_job  # slow to import
 
-    def _announce(self, turn: Turn, why_bare: str) -> None:
-        """Tells the other starts and the user."""
+            changes = read_job(self._directory).pending(".")
+            if sizes := [one.size_bytes for one in changes if one.state != "skipped"]:
+                aim += f" ({count_text(len(sizes), 'change')} left, {size_text(sum(sizes))})"
+        return f"{self._name(other)} in {self._directory} {aim}"
+
+    def _announce(self, turn: Turn) -> None:
+        """Tells the other starts."""
         action, cause = turn
         if action is Action.JOIN and cause is not None:
             self._me = replace(self._me, session=cause.session)
@@ -272,16 +299,6 @@ class JobEntry:
         if action is Action.MOUNT:
             with contextlib.suppress(OSError):
                 remove_forgotten(self._board)
-        elif action is Action.BARE:
-            if cause is not None:
-                shares = "has the mount, and shares no locks, so keep a common database elsewhere"
-                does = "does so" if cause.phase is Phase.BARE else shares
-                why_bare = f"{self._name(cause)} {does}; a directory of its own would give this job the speed"
-            say_error(bare_line(self._directory, self.survey.obstacle or why_bare))
-            is_earlier = cause is not None and cause.id in self._others.earlier
-            if is_earlier and self._uploads and not self._uploads.has_caught_up():
-                remedy = "to read one, run `ckptfs wait PATH` first"
-                say_warnings([f"the directory may lack the newest files of that job; {remedy}"])
 
 
 def bare_line(directory: Path, why: str, verb: str = "running") -> str:

@@ -1,8 +1,7 @@
 """Shows the starts in a covered directory to each other, also between users.
 
     .ckptfs-tier/start.JOB.ID    a start that has the mount, or asks for it. JOB: a hash of the job's name
-    .ckptfs-tier/bare.JOB.ID     a start that runs on the bare directory. Only its own job reads it
-    .ckptfs-tier/bare-end-UID    has the time at which such a start has last ended beside a mount
+    .ckptfs-tier/bare.JOB.ID     a start that runs on the bare directory
 
 Invariants:
 - A live start touches its note every BEAT_S, and writes it again if another has removed it.
@@ -25,13 +24,11 @@ from msgspec.structs import replace
 from fs.safety_times import BEAT_S, RETURN_S
 from fs.storage.base import HIDDEN
 from fs.storage.boards import DirectoryBoard
-from fs.storage.directory.updated_files import BARE_END_NOTE
 from mount.run.claiming.turns import JobStart, Phase
-from mount.system.namespaces import true_identity
 
 LAST_SAVE_S = 300.0  # a command that outlasts a signal for this long goes on
 CLOSE_S = 10.0
-_NOTE = re.compile(r"(?P<kind>start|bare)\.(?P<job>[0-9a-f]{12})\.[0-9a-f]+")
+_NOTE = re.compile(r"(start|bare)\.[0-9a-f]{12}\.[0-9a-f]+")
 
 
 def _job_word(job: str) -> str:
@@ -42,16 +39,15 @@ def _name(start: JobStart) -> str:
     return f"{'bare' if start.phase is Phase.BARE else 'start'}.{_job_word(start.job)}.{start.id}"
 
 
-def read_starts(board: DirectoryBoard, job: str) -> dict[JobStart, float]:
-    """Returns the starts that matter to a job, with the times of their notes. Raises OSError."""
+def read_starts(board: DirectoryBoard) -> dict[JobStart, float]:
+    """Returns the starts, with the times of their notes. Raises OSError."""
     starts = {}
     with contextlib.suppress(FileNotFoundError):
-        for note in filter(None, map(_NOTE.fullmatch, board.names())):
-            if note["kind"] == "start" or note["job"] == _job_word(job):
-                with contextlib.suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
-                    data, status = board.look(note[0])
-                    if _name(start := msgspec.json.decode(data, type=JobStart)) == note[0]:
-                        starts[start] = status.st_mtime
+        for name in filter(_NOTE.fullmatch, board.names()):
+            with contextlib.suppress(FileNotFoundError, ValueError, msgspec.DecodeError):
+                data, status = board.look(name)
+                if _name(start := msgspec.json.decode(data, type=JobStart)) == name:
+                    starts[start] = status.st_mtime
     return starts
 
 
@@ -61,7 +57,7 @@ def remove_start(board: DirectoryBoard, start: JobStart) -> None:
 
 
 def remove_forgotten(board: DirectoryBoard) -> None:
-    """Removes the notes and drafts of killed starts that no other one reads. Raises OSError."""
+    """Removes the notes and drafts of starts that were killed long ago. Raises OSError."""
     for name in filter(_NOTE.search, board.names(with_drafts=True)):
         if board.age_s(name) > RETURN_S:
             with contextlib.suppress(PermissionError):
@@ -97,7 +93,7 @@ class StartPresence:
                 if self._shown is before:
                     self._shown = None
 
-    def _touch(self, name: str, text: str = "") -> None:
+    def _touch(self, name: str, text: str) -> None:
         """Gives a note the time of this machine, because the clock of a file server may be wrong."""
         path, times_s = self._board.path / name, (time.time(),) * 2
         try:
@@ -130,11 +126,6 @@ class StartPresence:
             self.show(None if phase is None else replace(start, phase=phase))
             self._changed.wait(BEAT_S)
             self._changed.clear()
-        if self._phase is Phase.BARE:
-            with contextlib.suppress(OSError):
-                # the pending changes of a mount may still meet those of this job
-                if any(name.startswith("start.") for name in self._board.names()):
-                    self._touch(f"{BARE_END_NOTE}{true_identity().uid}")
         self.show(None)
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
 """Decides what a start does in a directory that other jobs and steps use. Pure.
 
 Invariants:
-- The steps of one job never split between a mount and the bare directory.
+- All commands that run in a directory have one view of it: one mount, or the bare directory. Locks and exclusive
+  creations hold only within a view.
 - A start gives up the mount only for one that has shown a sign of life. A killed job must not slow its successor.
 """
 
@@ -56,7 +57,9 @@ class Action(enum.Enum):
     CONTEND = "contend"  # as without --over: it is refused unless the owner ends
     JOIN = "join"
     BARE = "bare"
-    FALL_BACK = "fall-back"  # it has the turn, but cannot mount (mount.run.mounting.fallback)
+    FALL_BACK = (
+        "fall-back"  # it runs without a mount if its nodes consent (mount.run.mounting.fallback)
+    )
     WAIT = "wait"
     INSIST = "insist"  # it waits until another start has stopped asking
 
@@ -68,14 +71,11 @@ class Turn(NamedTuple):
     cause: JobStart | None = None
 
 
-def choose_turn(
-    me: JobStart, others: Collection[JobStart], alive: Collection[str], *, wants_mount: bool = True
-) -> Turn:
+def choose_turn(me: JobStart, others: Collection[JobStart], alive: Collection[str]) -> Turn:
     """*others*: the starts that have not ended. *alive*: the IDs of those with a sign of life."""
     others = sorted(others, key=lambda other: other.id)
     owners = [other for other in others if other.phase is not Phase.BARE]
-    # The bare tasks of an array do not keep a further one from mounting. Starts without names may be of one job.
-    bare = [other for other in others if other.phase is Phase.BARE and other.job == me.job]
+    bare = [other for other in others if other.phase is Phase.BARE]
     running = [owner for owner in owners if owner.phase is Phase.RUNNING]
     if siblings := [owner for owner in running if owner.is_of_job(me)]:
         # for node in a b c; do srun -w $node ... & done
@@ -84,21 +84,17 @@ def choose_turn(
             return Turn(Action.JOIN, max(siblings, key=lambda one: one.id in alive))
         are_alive = all(one.id in alive for one in siblings)
         return Turn(Action.CONTEND if are_alive else Action.WAIT, siblings[0])
-    for owner in owners:
+    for owner in running:
         # Without names, these may be two ranks of one job.
-        if not (me.job or owner.job) and owner.phase in (Phase.STARTING, Phase.RUNNING):
+        if not (me.job or owner.job):
             return Turn(Action.CONTEND, owner)
-    if not any(owner.is_of_job(me) for owner in owners):
-        for other in (*running, *bare):
-            if other.id in alive:
-                return Turn(Action.BARE, other)
-    for other in (*owners, *bare):
+    if not owners and (live := [other for other in bare if other.id in alive]):
+        return Turn(Action.BARE, max(live, key=lambda other: other.job == me.job))
+    for other in (*running, *owners, *bare):
         # A start may undo a broken save, and an end uploads the checkpoint that this job resumes from.
-        if other.phase is not Phase.ASKING or other.id < me.id or not wants_mount:
+        if other.phase is not Phase.ASKING or other.id < me.id:
             return Turn(Action.WAIT, other)
-    if owners:
-        return Turn(Action.INSIST, owners[0])
-    return Turn(Action.MOUNT if wants_mount else Action.BARE)
+    return Turn(Action.INSIST, owners[0]) if owners else Turn(Action.MOUNT)
 
 
 def phase_for(action: Action) -> Phase | None:

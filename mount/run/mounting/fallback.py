@@ -1,4 +1,4 @@
-"""Takes the place of the mount if a step cannot mount over its directory: prepares all nodes to run without one.
+"""Takes the place of the mount if a step gets none over its directory: prepares all nodes to run without one.
 
     consent.SESSION.NODE    a node has no reason to refuse the job
     bare.SESSION.NODE       from the first node: the commands may start
@@ -24,8 +24,8 @@ from mount import lifecycle
 from mount.config.loader import LoadedSettings
 from mount.console.output import say_error
 from mount.protocol.job_notes import PULSE
-from mount.run.claiming.entry import bare_line
-from mount.run.claiming.survey import OTHERS, Survey
+from mount.run.claiming.entry import JobEntry, bare_line
+from mount.run.claiming.survey import OTHERS
 from mount.run.leftovers.other_names import last_start
 from mount.run.meeting.meeting import Meeting
 from mount.run.mounting.job_mount import JobMount
@@ -34,17 +34,17 @@ from mount.run.node.start_waits import patiently
 
 
 def agree(
-    meeting: Meeting, mount: JobMount, loaded: LoadedSettings, directory: Path, survey: Survey
+    meeting: Meeting, mount: JobMount, loaded: LoadedSettings, directory: Path, entry: JobEntry
 ) -> None:
     """Returns when the commands may start. Closes the meeting. Raises CkptfsError, OSError."""
     try:
-        require_valid_options(mount, loaded, survey.obstacle)
-        _require_no_newer_save(mount, survey.obstacle)
+        require_valid_options(mount, loaded, entry.why_bare)
+        _require_no_newer_save(mount, entry.why_bare)
         meeting.post("consent", meeting.node)
         if meeting.is_first:
             meeting.wait_until(OTHERS, lambda: meeting.nodes <= meeting.posted("consent"))
-            _follow_last_owner(mount, directory, survey.places)
-            say_error(bare_line(directory, survey.obstacle))
+            _follow_last_owner(mount, directory, entry.survey.places)
+            say_error(bare_line(directory, entry.why_bare))
             meeting.post("bare", meeting.node)
         whom = f"node {meeting.first}, which waits for the last owner of the store"
         meeting.wait_until(whom, lambda: meeting.posted("bare"))

@@ -15,7 +15,6 @@ from fs.storage.base import HIDDEN
 from fs.storage.boards import DirectoryBoard
 from mount.console.output import say_error
 from mount.run.node import processes
-from mount.run.tasks.replaced_databases import ReplacedFiles
 from mount.run.tasks.task_link import Bare
 
 FAILED = "bare-failed."
@@ -29,7 +28,6 @@ def run_bare(
     board, note = DirectoryBoard(Path(directory, HIDDEN)), FAILED + order.session
     try:
         command = processes.UserCommand(arguments, {processes.VARIABLE: directory}, prepare)
-        replaced = ReplacedFiles(directory)
         while (status := command.wait(LOOK_S)) is None:
             if order.session and os.path.exists(board.path / note) and command.terminate():
                 say_error("the command has failed in another task; stopping it here")
@@ -38,7 +36,7 @@ def run_bare(
             _tell_failure(board, note)
     if order.last_line:
         say_error(os.fsdecode(order.last_line))
-    return replaced.finish(status)
+    return status
 
 
 def _tell_failure(board: DirectoryBoard, note: str) -> None:

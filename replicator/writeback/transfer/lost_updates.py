@@ -16,7 +16,6 @@ from fs.storage.directory.crossed_updates import HEAD_BYTES
 from fs.storage.directory.shared_logs import is_mixed
 from fs.storage.directory.updated_files import (
     LOCK,
-    RECENT_S,
     SHARED_MEMORY,
     SUFFIXES,
     UpdatedFile,
@@ -81,11 +80,9 @@ class UpdateCheck:
             yield
 
     def send_watched(self, key: str, send: Callable[[], str]) -> str:
-        """Calls *send*. Beside another job, it then watches for a transaction that no lock has shown."""
+        """Calls *send*, and then watches for a transaction that no lock has shown."""
         file, updates = self._file, self._updates
-        if key == file.key and (
-            is_shared(self._store) or updates.has_other_job(time.time() - RECENT_S)
-        ):
+        if key == file.key:
             return updates.crossed.upload(key, send, self._is_foreign, is_edited=file.is_certain)
         return send()
 

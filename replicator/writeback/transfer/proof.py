@@ -172,7 +172,7 @@ class GuardedChange:
             yields = not self._deletes and (self._is_link or updates.fork_of(file.key))
             return self._send(store, request, partial(updates.fork, key) if yields else None)
         is_commit = self._is_saved or (self._deletes and key != file.key)
-        if not (is_commit and updates.counts(file, self._old.mtime_ns if self._old else 0)):
+        if not (is_commit and file.may_commit_after(self._old.mtime_ns if self._old else 0)):
             updates.crossed.before_change(key)
             return self._send(store, request)
         check = UpdateCheck(store, updates, file, self._parts)

@@ -18,17 +18,27 @@ pytestmark = pytest.mark.mount
 long, with_etcd = pytest.mark.long, pytest.mark.services
 
 WHERE = 'cd "$CKPTFS_DIR"; if mountpoint -q .; then echo on-mount; else echo on-bare; fi'
-DIRECTLY = "running on the bare directory"
+DIRECTLY, QUEUED = "running on the bare directory", "would share no locks"
+CLAIM = """for task in 1 2 3; do
+    if mkdir $task 2> /dev/null; then echo won mkdir $task; fi
+    if (set -C; : > $task.claim) 2> /dev/null; then echo won create $task; fi; done"""
 
 
 def srun(
-    site: JobSite, job: int, nodes: str, script: str, *, step: int = 0, allocated: int = 0
+    site: JobSite,
+    job: int,
+    nodes: str,
+    script: str,
+    *options: str,
+    step: int = 0,
+    allocated: int = 0,
 ) -> list[Task]:
     allocated = allocated or len(nodes)
     return [
         site.start(
             f"{TOOLS}{WHERE}; {script}",
             *("--mountpoint", str(site.store), *("--listen", "127.0.0.1") * (allocated > 1)),
+            *options,
             node=node,
             SLURM_JOB_ID=job,
             SLURM_JOB_NUM_NODES=allocated,
@@ -50,6 +60,18 @@ def has_mount(tasks: list[Task]) -> bool:
     return answer
 
 
+def until_queued(*jobs: list[Task], count: int = 1) -> None:
+    wait_until(lambda: sum(QUEUED in job[0].whole_output for job in jobs) == count, "the notice")
+
+
+def without_mount(site: JobSite, job: int, script: str) -> Task:
+    """Starts the batch script of a job with several nodes."""
+    script = f"{TOOLS}{WHERE}; {script}"
+    return site.start(
+        script, "--mountpoint", str(site.store), SLURM_JOB_ID=job, SLURM_JOB_NUM_NODES=3
+    )
+
+
 def start_notes(site: JobSite) -> str:
     return "".join(note.read_text() for note in site.store.glob("*/start.*[0-9a-f]"))
 
@@ -62,13 +84,15 @@ def finish(site: JobSite, *tasks: Task) -> None:
 
 
 @pytest.mark.parametrize("nodes", ["a a b", pytest.param("ab ba cd", marks=[long, with_etcd])])
-def test_one_job_of_an_array_mounts_and_all_run(site, nodes):
-    script = "mkdir $SLURM_JOB_ID-$SLURM_PROCID; cd $SLURM_JOB_ID-$SLURM_PROCID; save 1; await end"
+def test_jobs_of_an_array_take_turns_and_claim_once(site, nodes):
+    script = f"{CLAIM}; await end"
     jobs = [srun(site, job, names, script) for job, names in enumerate(nodes.split(), 1)]
-    assert sorted(map(has_mount, jobs)) == [False, False, True]
+    until_queued(*jobs, count=2)
+    assert sum("on-" in job[0].output for job in jobs) <= 1
     finish(site, *site.tasks)
-    assert "".join(task.output for task in site.tasks).count(DIRECTLY) == 2
-    assert len(list(site.store.glob("*/step_1/model.data"))) == len(site.tasks)
+    assert all(map(has_mount, jobs))
+    wins = [line for task in site.tasks for line in task.output.splitlines() if "won " in line]
+    assert len(wins) == len(set(wins)) == 6
     assert site.leftovers() == []
 
 
@@ -86,17 +110,24 @@ def test_chained_job_waits_for_the_last_save(site, node):
     assert "on-mount\nstep_2" in second.output
 
 
-@long
-def test_evaluation_starts_when_its_checkpoint_is_stored(site):
-    site.config.write_text(HOURLY)
-    script = "save 1; ckptfs persist .; ckptfs wait .; save 2; exec 5> open.log; echo ready"
-    (trainer,) = srun(site, 1, "a", f"{script}; await go; ckptfs persist .; await end")
+@pytest.mark.parametrize("node", ["a", pytest.param("b", marks=long)])
+def test_evaluation_that_only_reads_runs_beside_the_job(site, node):
+    (trainer,) = srun(site, 1, "a", "save 1; ckptfs wait .; echo ready; await end; save 2")
     trainer.until_printed("ready")
-    (evaluation,) = srun(site, 2, "b", "cat latest")
-    wait_until(lambda: "changes left" in evaluation.whole_output, "the progress")
-    site.flag("go")
-    assert evaluation.succeeds().endswith("the speed\non-bare\nstep_2")
+    (evaluation,) = srun(site, 2, node, "cat latest; echo; mkdir claim || true", "--read-only")
+    assert "on-mount\nstep_1\n" in evaluation.succeeds() and "Read-only" in evaluation.output
     finish(site, trainer)
+    assert bare(site.store, "ls").split() == ["latest", "step_1", "step_2"]
+
+
+@long
+def test_signal_ends_the_wait_for_another_job(site):
+    owner = srun(site, 1, "a", "await end")
+    assert has_mount(owner)
+    until_queued(second := srun(site, 2, "b", "true"))
+    os.kill(second[0].process.pid, signal.SIGTERM)
+    assert second[0].wait() == 128 + signal.SIGTERM and "on-" not in second[0].output
+    finish(site, *owner)
 
 
 def test_suspended_job_goes_on(site):
@@ -109,16 +140,25 @@ def test_suspended_job_goes_on(site):
 
 
 @long
-def test_job_stays_bare_while_one_of_its_steps_is(site):
-    owner = srun(site, 1, "a", "await go")
+def test_job_that_wants_no_mount_waits_for_one(site):
+    owner = srun(site, 1, "a", "save 1; await end")
     assert has_mount(owner)
-    first = srun(site, 2, "b", "await end")
-    assert not has_mount(first)
-    site.flag("go")
-    owner[0].succeeds()
-    (second,) = srun(site, 2, "c", "exit 3", step=1)
-    assert (has_mount([second]), second.wait()) == (False, 3)
-    finish(site, *first)
+    until_queued([second := without_mount(site, 2, "cat latest")])
+    finish(site, *owner, second)
+    assert second.output.endswith("on-bare\nstep_1")
+
+
+@long
+def test_jobs_and_steps_follow_one_without_a_mount(site):
+    first = without_mount(site, 1, "exec 5> lock; flock 5; echo ready; await end")
+    first.until_printed("ready")
+    for job in (1, 2):
+        (other,) = srun(site, job, "b", "flock -n -E 3 lock true", step=1)
+        assert (has_mount([other]), other.wait(), other.output.count(DIRECTLY)) == (False, 3, 1)
+    uncovered = site.start("true", node="c", SLURM_JOB_ID=3)
+    assert uncovered.wait() == 1 and QUEUED in uncovered.output
+    finish(site, first)
+    site.start("true", node="c", SLURM_JOB_ID=3).succeeds()
     assert "on-mount" in srun(site, 2, "b", "true", step=2)[0].succeeds()
 
 
@@ -167,8 +207,8 @@ def test_killed_step_does_not_stop_the_other(site, is_unseen):
 
 @long
 @pytest.mark.parametrize("run", ["other", "."])
-def test_owner_undoes_nothing_of_a_bare_job(site, run):
-    """The owner's writer dies inside a save, and then its node. The bare job is inside a save all the time."""
+def test_owner_undoes_nothing_of_a_job_without_ckptfs(site, run):
+    """The owner's writer dies inside a save, and then its node. The other job is inside a save all the time."""
     torn = "mkdir step_3; sh -c 'exec > step_3/model.data; yes | head -c 999; kill -9 $$' || true"
     seen = f"until [ -e {run}/step_13/model.data ]; do sleep 0.2; done; look > /dev/null"
     script = f"save 1; save 2; ckptfs wait .; echo ready; {seen}; {torn}; sleep 5; ckptfs wait ."
@@ -177,8 +217,7 @@ def test_owner_undoes_nothing_of_a_bare_job(site, run):
     script = (
         f"mkdir -p {run}; cd {run}; save 11; save 12; mkdir step_13; cp step_12/model.data step_13"
     )
-    (other,) = srun(site, 2, "b", f"{script}; echo ready; await end")
-    other.until_printed("ready")
+    bare(site.store, script)
     look = f"cd {run}; cksum step_1?/*; cat latest"
     expected = bare(site.store, look)
     owner.until_printed("done\n")
@@ -187,11 +226,11 @@ def test_owner_undoes_nothing_of_a_bare_job(site, run):
     for job, node in enumerate("ac", 3):
         assert expected in srun(site, job, node, look)[0].succeeds()
         assert bare(site.store, look) == expected
-    finish(site, other)
+    finish(site)
 
 
 def test_batch_script_of_several_nodes_gets_no_mount(site):
-    task = site.start(WHERE, "--mountpoint", str(site.store), SLURM_JOB_ID=1, SLURM_JOB_NUM_NODES=3)
+    task = without_mount(site, 1, "true")
     assert task.succeeds().endswith("only this node uses the directory\non-bare\n")
 
 

@@ -85,6 +85,19 @@ def test_two_jobs_keep_their_saves_and_the_later_has_the_name(site, nodes):
 
 
 @long
+@pytest.mark.xfail(strict=True, reason="a paused job goes on beside its successor")
+def test_paused_job_and_its_successor_do_not_both_lock(site):
+    script = "exec 5> lock; flock -n 5; echo ready; await end"
+    pause(first := srun(site, 1, "a", script))
+    take_for_silent(site)
+    (second,) = srun(site, 2, "b", script)
+    second.until_printed("ready")
+    resume(first)
+    site.flag("end")
+    assert [task.wait() for task in site.tasks] != [0, 0]
+
+
+@long
 def test_job_keeps_its_store_without_covering_it(site):
     begin = f'{TOOLS}cd "$CKPTFS_DIR"; '
     (first,) = site.start_step({"a": f"{begin}save 1; {STORE}; echo ready; await go; save 2 first"})
@@ -100,17 +113,18 @@ def test_job_keeps_its_store_without_covering_it(site):
 
 @long
 @pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=with_etcd)])
-def test_job_on_the_node_of_a_suspended_one_runs_beside_it(site, nodes):
+def test_job_on_the_node_of_a_suspended_one_is_refused(site, nodes):
     first = srun(site, 1, nodes, on_first_node("echo ready; await end; save 1"))
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
     time.sleep(2)  # the kernel forgets the attributes of its mount
     owner_id = owner_of(site)["id"]
-    assert "on-bare" in srun(site, 2, "a", "echo 1 > scores.json")[0].succeeds()
+    (second,) = srun(site, 2, "a", "true")
+    assert second.wait() == 1 and "is suspended" in second.output and "on-" not in second.output
     assert (owner_of(site)["id"], site.is_released()) == (owner_id, False)
     resume(first)
     finish(site, *first)
-    assert bare(site.store, "cat latest scores.json") == "step_11\n"
+    assert bare(site.store, "cat latest") == "step_1"
 
 
 @long

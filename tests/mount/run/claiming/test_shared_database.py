@@ -9,7 +9,6 @@ from contextlib import closing
 import pytest
 
 from mount.system.exit_status import EXIT_NOT_DURABLE
-from tests.mount.run.claiming.test_other_jobs import has_mount, srun
 from tests.mount.run.test_directory_is_truth import bare, start_on
 from tests.support.waiting import wait_until
 
@@ -171,40 +170,23 @@ def test_fork_of_a_killed_job_has_the_database_of_its_log(site):
     assert (trials(path), trials(fork_of(path))) == (["other"], ["job"])
 
 
-@long
-def test_file_that_was_read_first_counts_beside_another_job(site):
-    names = "rewritten renamed appended both-ways"
-    bare(site.store, f"echo first | tee {names} config.yaml all.log")
-    both_ways = 'file = open("both-ways", "a+"); pause("ready", "go")\n'
-    both_ways += 'file.seek(0); file.read(); file.write("job\\n"); file.close()'
-    script = f"""cat *; exec 4< rewritten 5< renamed 6< appended 7>> all.log; sleep 6; {python(site, both_ways)}
-        old=$(cat rewritten); printf '%s\\njob\\n' $old > rewritten; {{ cat renamed; echo job; }} > new; mv new renamed
+@on_nodes
+def test_update_that_builds_on_an_old_read_fails_the_job(site, nodes):
+    bare(site.store, "echo first | tee rewritten renamed appended config.yaml all.log")
+    # the mount follows no change of a file that is open
+    script = """cat *; exec 4< rewritten 5< renamed 7>> all.log; sleep 6; echo ready; await go
+        old=$(cat rewritten); exec 4<&-; printf '%s\\njob\\n' $old > rewritten
+        { cat renamed; echo job; } > new; mv new renamed
         cat appended; echo job >> appended; echo job > config.yaml; echo job >&7"""
-    owner = srun(site, 1, "a", script)
-    owner[0].until_printed("ready")
-    srun(site, 2, "b", "echo other | tee -a *")[0].succeeds()
+    tasks = start_on(site, nodes, script)
+    bare(site.store, "echo other | tee -a *")
     site.flag("go")
-    failure_of(owner)
-    for path in map(site.store.joinpath, names.split()):
+    failure_of(tasks)
+    for path in map(site.store.joinpath, ("rewritten", "renamed")):
         assert (path.read_text(), fork_of(path).read_text()) == ("first\nother\n", "first\njob\n")
-    assert bare(site.store, "cat config.yaml all.log") == "job\nfirst\nother\njob\n"
-
-
-@long
-def test_job_without_the_mount_fails_if_its_open_file_is_replaced(site):
-    bare(site.store, "printf 00 | tee counts > only-read")
-    owner = srun(site, 1, "a", "await go; printf 1 1<> counts; printf 1 1<> only-read")
-    assert has_mount(owner)
-    script = "exec 5<> counts 6<> only-read; echo ready; await end; printf 02 >&5"
-    (other,) = srun(site, 2, "b", script)
-    other.until_printed("ready")
-    site.flag("go")
-    owner[0].succeeds()
-    held = f"ls -l /proc/{other.process.pid}/fd || true"
-    wait_until(lambda: "counts (deleted)" in bare(site.base, held), "the notice")
-    site.flag("end")
-    assert "only-read" not in failure_of([other])
-    assert bare(site.store, "cat counts .counts.conflict-*") == "1002"
+    assert (
+        bare(site.store, "cat config.yaml all.log appended") == "job\n" + "first\nother\njob\n" * 2
+    )
 
 
 @long
@@ -250,7 +232,7 @@ os.symlink("job", "journal.lock"); stored(); os.unlink("journal.lock")"""
 
 @long
 def test_transactions_that_cross_an_upload_keep_both_versions(site):
-    """The other job takes no lock that an upload knows. It reads before the upload, and writes right after it."""
+    """The other program takes no lock that an upload knows. It reads before the upload, and writes right after it."""
     names = "rewritten", "renamed", "open", "extended", "alone"
     bare(site.store, f"echo first | tee {' '.join(names)}")
     update = f"""
@@ -258,16 +240,12 @@ pause("ready", "go")
 for name in {names}:
     text = open(name).read()
     with open(name, "w") as file: file.write("job\\n" + text)"""
-    owner = srun(site, 1, "a", python(site, update))
-    owner[0].until_printed("ready")
-    script = """exec 5>> open; echo ready
-        stored() { until grep -q job $1; do sleep 0.05; done; sleep 0.5; }
+    owner = start_on(site, "a", python(site, update))
+    script = """exec 5>> open; touch ../go
+        stored() { timeout 120 sh -c "until grep -q job $1; do sleep 0.05; done"; sleep 0.5; }
         (stored rewritten; echo other > rewritten) & (stored renamed; echo other > new; mv new renamed) &
         (stored open; echo other >&5) & (stored extended; echo other >> extended) & wait"""
-    (other,) = srun(site, 2, "b", script)
-    other.until_printed("ready")
-    site.flag("go")
-    other.succeeds()
+    bare(site.store, script)
     output = failure_of(owner)
     for path in map(site.store.joinpath, names[:2]):
         assert (path.read_text(), fork_of(path).read_text()) == ("other\n", "job\nfirst\n")

@@ -28,12 +28,12 @@ ME = JobStart("5", "job-1", places=frozenset("a"), session="5")
 @pytest.mark.parametrize(
     ("job", "phase", "place", "if_alive", "if_silent"),
     [
-        ("job-2", Phase.RUNNING, "a", Action.BARE, Action.WAIT),
-        ("", Phase.RUNNING, "b", Action.BARE, Action.WAIT),
+        ("job-2", Phase.RUNNING, "a", Action.WAIT, Action.WAIT),
+        ("", Phase.RUNNING, "b", Action.WAIT, Action.WAIT),
         ("job-2", Phase.STARTING, "b", Action.WAIT, Action.WAIT),
         ("job-2", Phase.STOPPING, "b", Action.WAIT, Action.WAIT),
         ("job-2", Phase.UPLOADING, "b", Action.WAIT, Action.WAIT),
-        ("job-2", Phase.BARE, "b", Action.MOUNT, Action.MOUNT),
+        ("job-2", Phase.BARE, "b", Action.BARE, Action.WAIT),
         ("job-1", Phase.BARE, "b", Action.BARE, Action.WAIT),
         ("job-1", Phase.RUNNING, "b", Action.JOIN, Action.JOIN),
         ("job-1", Phase.RUNNING, "a", Action.CONTEND, Action.WAIT),
@@ -56,7 +56,7 @@ def life(me, notes, acting, rng):
     while True:
         others = [note for note in notes.values() if note.id != me.id]
         alive = {note.id for note in others if rng.random() < 0.5}
-        action, cause = choose_turn(me, others, alive, wants_mount=wants_mount)
+        action, cause = choose_turn(me, others, alive)
         yield
         was_shown, shown = shown, phase_for(action)
         notes.pop(me.id, None)
@@ -69,14 +69,17 @@ def life(me, notes, acting, rng):
             me = replace(me, session=cause.session)
             break
     is_bare = action is Action.BARE
-    acting[me.id] = me.job, "" if is_bare else me.session
+    if action is Action.MOUNT and not wants_mount:
+        notes[me.id], is_bare = replace(me, phase=Phase.STARTING), True
+        yield
+    acting[me.id] = "bare" if is_bare else (me.job, me.session)
     for phase in [Phase.BARE] if is_bare else [Phase.STARTING, Phase.RUNNING, Phase.UPLOADING]:
         notes[me.id] = replace(me, phase=phase)
         yield from [None] * rng.randrange(1, 9)
     del notes[me.id], acting[me.id]
 
 
-def test_simultaneous_starts_have_one_mount_and_no_split():
+def test_simultaneous_starts_have_one_view():
     for seed in range(500):
         rng, notes, acting = random.Random(seed), {}, {}
         starts = [JobStart(n, rng.choice("xyz"), places=frozenset(n), session=n) for n in "123456"]
@@ -84,9 +87,7 @@ def test_simultaneous_starts_have_one_mount_and_no_split():
         for _ in range(5000):
             if next(chosen := rng.choice(lives), "ended"):
                 lives.remove(chosen)
-            ways = set(acting.values())
-            assert len({way for way in ways if way[1]}) <= 1, seed
-            assert len(ways) == len({job for job, _ in ways}), seed
+            assert len(set(acting.values())) <= 1, seed
             if not lives:
                 break
         assert not lives, seed

@@ -229,11 +229,11 @@ def test_failures_of_ckptfs_reach_all_tasks(site):
 
 @LONG
 @pytest.mark.mount
-def test_tasks_of_a_second_job_all_get_the_bare_directory(account):
+def test_tasks_all_follow_a_job_without_a_mount(account):
     second = f"""for rank in 0 1; do
         SLURM_JOB_ID=8 SLURM_STEP_ID=0 SLURM_NTASKS=2 SLURM_PROCID=$rank {RUN} --over . -- $JOB & done"""
     first = "sh -c 'touch ../mnt/runs; until [ -e ../mnt/end ]; do sleep 0.1; done'"
-    line = f"""SLURM_JOB_ID=7 {RUN} --over . -- {first} &
+    line = f"""SLURM_JOB_ID=7 SLURM_JOB_NUM_NODES=2 {RUN} --over . -- {first} &
         until [ -e ../mnt/runs ]; do sleep 0.1; done; ({second}; wait); touch ../mnt/end; wait"""
     output = account.run(line, "echo device $(stat -c %d .)")
     assert output.splitlines().count(f"device {account.store.stat().st_dev}") == 2, output

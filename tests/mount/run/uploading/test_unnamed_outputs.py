@@ -27,14 +27,6 @@ def test_no_warm_start_goes_on_without_synced_lines(site):
     assert "batches.log has changed in the directory" in task.whole_output
 
 
-def test_next_job_starts_beside_a_file_that_keeps_changing(site):
-    loop = 'until [ -e "$SHARED/end" ]; do echo 1 | tee -a energies >> train.log; sleep 0.02; done'
-    (owner,) = srun(site, 1, "a", f"echo done > results.log; echo ready; {loop}")
-    owner.until_printed("ready")
-    assert srun(site, 2, "b", "cat results.log")[0].succeeds().endswith("speed\non-bare\ndone\n")
-    finish(site, owner)
-
-
 def test_monitor_with_a_large_output_fails_no_job(site):
     monitor = "(exec 5>> samples; seq 400000 >&5; while sleep 0.2; do echo 1 >&5; done) &"
     (task,) = start_on(site, "a", f"{monitor} echo ready; await stored")
