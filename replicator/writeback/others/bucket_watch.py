@@ -2,10 +2,11 @@
 
 Invariants:
 - A listing is only a hint. A name changes after a HEAD request for its object.
-- replicator.writeback.others.object_check decides first about a known object. A name follows the bucket only if the
-  mount then has nothing to upload again, and no version of its own to keep.
-- A safe checkpoint that has lost a part keeps its names, and so does a lost shard of any other that ckptfs has saved.
-  Without them, the rest would look complete.
+- replicator.writeback.others.object_check decides first about a known object. A name follows a replaced object only if
+  the mount has no version of its own to keep.
+- A deleted object loses its name, also if a node has the file. But a safe checkpoint that has lost a part keeps its
+  names, and so does a lost shard of any other that ckptfs has saved. Without them, the rest would look complete. Such a
+  part is uploaded again if a node has it, and so are all files of a bucket that has lost ckptfs's own records.
 - An idle mount lists 1 + IDLE_LISTINGS pages in each pass, whatever the size of the bucket.
 """
 
@@ -22,8 +23,9 @@ from fs.checkpoints.completeness import role_of
 from fs.checkpoints.pointers import is_index
 from fs.errors import CkptfsError, FsError
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ABSENT, ListedObject, StoreRefused
+from fs.storage.base import ABSENT, OWNER_KEY, ListedObject, StoreRefused
 from fs.storage.directory.tree import parent_of
+from fs.storage.manifests import manifest_key
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.ownership import Ownership
 from fs.threads import for_each, in_slices, run_in_thread
@@ -39,6 +41,7 @@ from replicator.writeback.others.object_check import OBJECTS_AT_ONCE, ObjectChec
 from replicator.writeback.others.store_watch import INTERVAL_S, WATCHED
 from replicator.writeback.others.unfinished_copies import UnfinishedCopies
 from replicator.writeback.publisher import Publisher
+from replicator.writeback.transfer.proof import head_or_none
 
 log = logging.getLogger("ckptfs.discovery")
 
@@ -84,6 +87,7 @@ class BucketWatch:
         self._wide: dict[str, str] = {}  # trees beyond one page -> the last listed entry
         self._failed: dict[tuple[str, str], tuple[float, float]] = {}  # -> next attempt, pause
         self._was_full = False
+        self._emptied_ns = 0  # when the bucket was last seen to lack the records of ckptfs
         self._changing = trio.CapacityLimiter(CHANGES_AT_ONCE)
 
     async def run(self) -> None:
@@ -166,7 +170,11 @@ class BucketWatch:
         if not self._is_large:
             return chosen
         # A command or an eviction has found these changes.
-        found = (row.key for row in self._check.lacking("") if row.is_foreign)
+        found = (
+            row.key
+            for row in self._check.lacking("")
+            if row.is_foreign or self._check.may_repair(row)
+        )
         chosen += list({parent_of(key) for key in found if (key, ABSENT) not in self._failed})[:1]
         now_s = trio.current_time()
         looked = [one for one, at_s in reversed(self._looked_s.items()) if now_s - at_s < RECENT_S]
@@ -246,8 +254,10 @@ class BucketWatch:
         changes = [
             change
             async for change in in_slices(await self._comparison.changes(listing))
-            if self._failed.get(change.id, (now_s,))[0] <= now_s and not self._keeps_name(change)
+            if self._failed.get(change.id, (now_s,))[0] <= now_s
+            and (self._may_repair(change) or not self._keeps_name(change))
         ]
+        missed_before = set(filter(self._may_repair, changes))
         await self._unshown.note(listing)
         self._has_listed = True
         self._require_term()
@@ -256,7 +266,8 @@ class BucketWatch:
         if changes:
             self._busy.add(name)
         files = (change.row for change in changes if not change.key.endswith("/"))
-        await self._check.check(list(filter(None, files)))
+        await self._check.check(list(filter(None, files)), repairs=False)
+        await self._repair(changes, missed_before)
 
         deleted = (change.key for change in changes if change.listed is None)
         emptied = {above for key in deleted for above in prefixes_above(key.removesuffix("/"))}
@@ -279,6 +290,31 @@ class BucketWatch:
         if not any(change.has_new_contents and change.id in self._failed for change in changes):
             await self.copies.settle(listing)
         return bool(followed)
+
+    def _may_repair(self, change: ListedChange) -> bool:
+        return change.listed is None and bool(change.row and self._check.may_repair(change.row))
+
+    async def _repair(self, changes: list[ListedChange], missed_before: set[ListedChange]) -> None:
+        """Uploads those deleted objects again whose names must stay. Raises StoreError."""
+        if not (deleted := list(filter(self._may_repair, changes))):
+            return
+        series = (one.record for one in self._book.series.values() if one.record.store.safe)
+        records = OWNER_KEY, *(manifest_key(one.name) for one in itertools.islice(series, 1))
+        head = partial(head_or_none, self._transfer.store)
+        if not await run_in_thread(lambda: all(map(head, records)), abandon_on_cancel=True):
+            self._emptied_ns = time.time_ns()
+        emptied_ns = max(self._emptied_ns, self._ownership.missed_ns)
+        rows = [
+            change.row
+            for change in deleted
+            if change.row
+            # `aws s3 rm --recursive` has until the next pass for the rest of a checkpoint
+            and (
+                change.row.at_ns < emptied_ns
+                or (change in missed_before and self._keeps_name(change))
+            )
+        ]
+        await self._check.check(rows)
 
     def _has_entries(self, key: str) -> bool:
         return key.endswith("/") and self._transfer.objects.has_entries(key)
@@ -303,10 +339,12 @@ class BucketWatch:
                 return listed is not None and await self._arrivals.add(key, listed.size)
             if self._has_entries(key):
                 # A rule has expired only the object of the directory, which has its owner and mode.
-                await self._check.check([] if row.is_foreign else [row])
+                # At the first look, it may also be the first one of a recursive deletion.
+                repairs = self._check.may_repair(row)
+                await self._check.check([] if row.is_foreign else [row], repairs=repairs)
             elif listed is not None and listed.etag == row.etag and row.is_relinked(listed):
                 await self._arrivals.follow(key, row, is_needed=True)
-            # Otherwise the check has queued an upload, or has found the same contents.
+            # Otherwise an upload is queued, or the check has found the same contents.
             elif objects.get(key) == row and (key.endswith("/") or self._check.lacks(row)):
                 is_followed = await self._arrivals.follow(key, row, is_needed=True)
                 if is_followed and not (row.is_foreign or key.endswith("/")):

@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from fs.checkpoints.pointers import is_index
-from fs.checkpoints.records import MAX_FILES
+from fs.checkpoints.records import MAX_FILES, WholeSave
 from fs.errors import CkptfsError, FsError
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import directory_of
@@ -110,7 +110,7 @@ class CheckpointCheck:
         opened_ns = self._book.opened_ns
         self._manifests = await run_in_thread(_list_manifests, self._store, abandon_on_cancel=True)
         await self._check_manifests(self._manifests)
-        await self._check.check(await self._safe_objects(""))
+        await self._check.check(await self._safe_objects(""), repairs=False)
         self._started_for_ns = opened_ns
         self._book.progress.send()
 
@@ -146,11 +146,12 @@ class CheckpointCheck:
             async for batch in batches:
                 unasked = {one.key: one for one in (*objects, *batch) if one.key not in asked}
                 asked.update(unasked)
-                checked = await self._check.check(sorted(unasked.values()))
+                checked = await self._check.check(sorted(unasked.values()), repairs=False)
                 if checked.unknown:
                     return False
                 if not (checked.missing or any(map(self._check.lacks, batch))):
                     break  # otherwise `latest` may choose an older checkpoint
+        await self._repair(path)  # an unmount does not wait for the watch
         await self._wait_for_start()
         await self._check_manifests(await self._manifests_near(path))
         return True
@@ -166,13 +167,24 @@ class CheckpointCheck:
 
     # recorded objects
 
-    async def _safe_objects(self, path: str) -> list[StoredObject]:
-        """Returns the objects of the safe checkpoints that the keeper has at or below a key."""
+    def _safe_saves(self, path: str) -> list[WholeSave]:
+        """Returns the newest safe checkpoints that the keeper has at or below a key."""
         series = (one for one in self._book.series.values() if one.overlaps(path))
         saves = sorted(
             filter(None, (one.record.store.safe for one in series)), key=lambda save: -save.saved_ns
         )
-        files = (file for save in saves[:MAX_SERIES] for file in (*save.files, *save.pointers))
+        return saves[:MAX_SERIES]
+
+    async def _repair(self, path: str) -> None:
+        """Uploads the missed parts of those safe checkpoints again of which the bucket still has weights."""
+        for save in self._safe_saves(path) if self._check.has_missed else ():
+            objects_of = self._targets.objects_of
+            rows = [row async for file in in_slices(save.files) for row in objects_of(file)]
+            if any(row.is_data and not self._check.lacks(row) for row in rows):
+                await self._check.check(sorted(filter(self._check.may_repair, rows)))
+
+    async def _safe_objects(self, path: str) -> list[StoredObject]:
+        files = (file for save in self._safe_saves(path) for file in (*save.files, *save.pointers))
         return sorted(
             {stored async for file in in_slices(files) for stored in self._targets.objects_of(file)}
         )
@@ -241,7 +253,7 @@ class CheckpointCheck:
         for directory in sorted({directory_of(key) for key in (largest.path, *missing)}):
             entries = await names.entries(directory)
             await names.complete([one for one in entries if one.key in (largest.path, *missing)])
-        await self._check.check(list(filter(None, map(self._objects.get, missing))))
+        await self._check.check(list(filter(None, map(self._objects.get, missing))), repairs=False)
         now = names.find(largest.path)
         if now is None or (now.size, now.mtime_ns) != (largest.size, largest.mtime_ns):
             return

@@ -5,7 +5,8 @@ Invariants:
 - An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
   uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted. So is
   one that a job which shares the store has saved again (fs.storage.ownership).
-- If a program deletes its own object from a bucket, that is never undone.
+- If a program deletes its own object from a bucket, that is never undone. The deletion of another is undone only for a
+  caller that needs the file stored, such as `ckptfs wait`. Otherwise replicator.writeback.others.bucket_watch decides.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
 - The last copy in RAM is evicted only after the store has confirmed the object. If the store does not answer, the
   record in the metadata database is enough, so that writers never wait for the network.
@@ -178,23 +179,30 @@ class ObjectCheck:
         self._outdated: dict[str, StoredObject] = {}
         self._removed_s: dict[str, float] = {}
 
-    async def check(self, objects: Collection[StoredObject]) -> CheckResult:
-        """Checks objects in the store. Missing ones are uploaded again if a node has their contents."""
+    async def check(
+        self, objects: Collection[StoredObject], *, repairs: bool = True
+    ) -> CheckResult:
+        """Checks objects in the store. Missing ones are uploaded again if a node has their contents.
+
+        Without *repairs*, an object that a bucket lacks only ceases to count as uploaded.
+        """
         checked = CheckResult(set(), {})
         wanted = [
             found for found in objects if found.etag and not self._activity.is_changing(found.key)
         ]
         for start in range(0, len(wanted), OBJECTS_AT_ONCE):
             batch = wanted[start : start + OBJECTS_AT_ONCE]
-            await self._check_batch(batch, checked)
+            await self._check_batch(batch, checked, repairs=repairs)
         return checked
 
-    async def _check_batch(self, batch: list[StoredObject], checked: CheckResult) -> None:
+    async def _check_batch(
+        self, batch: list[StoredObject], checked: CheckResult, *, repairs: bool
+    ) -> None:
         """Applies the answers as they come, so that a check which is cut short keeps its findings."""
         store, is_unreachable = self._store, threading.Event()
         left = await run_in_thread(not_confirmed_by_listing, store, batch, abandon_on_cancel=True)
         for found in set(batch).difference(left):
-            await self._evaluate(found, None, checked)
+            await self._evaluate(found, None, checked, repairs=repairs)
         left.reverse()  # the files of a directory before itself
         for start in range(0, len(left), HEADS_AT_ONCE):
             some = left[start : start + HEADS_AT_ONCE]
@@ -203,10 +211,15 @@ class ObjectCheck:
                 # a record must stay if all nodes have evicted its file
                 await self._activity.look_up([one.ino for one in some if one.key in answers])
             for found in some:
-                await self._evaluate(found, answers.get(found.key), checked)
+                await self._evaluate(found, answers.get(found.key), checked, repairs=repairs)
 
     async def _evaluate(
-        self, found: StoredObject, answer: ObjectInfo | StoreError | None, checked: CheckResult
+        self,
+        found: StoredObject,
+        answer: ObjectInfo | StoreError | None,
+        checked: CheckResult,
+        *,
+        repairs: bool,
     ) -> None:
         """Adds an answer of `find_changed` to *checked*, and uploads the object again if it is missing."""
         if answer is None:
@@ -226,10 +239,15 @@ class ObjectCheck:
                 with self._transfer.index.transaction():
                     self._objects.mark_replaced(found)
             checked.missing.add(found.key)
+            is_deleted = self._is_bucket and isinstance(answer, ObjectMissing)
             if self._is_theirs(found) or await self._is_remainder(found):
                 self._lost[found.key] = found  # until its name goes
+            elif is_deleted and not repairs and not self._is_evicted(found):
+                if self._records.is_publisher():
+                    self._outdated[found.key] = found
             else:
                 self._is_due |= not (self._is_bucket and self.lacks(found))
+                self._outdated.pop(found.key, None)
                 await self._restore(found)
         elif found.version == PROVISIONAL and isinstance(answer.__cause__, PermissionError):
             return  # a colleague's private file, of which the mount knows only the name
@@ -331,6 +349,10 @@ class ObjectCheck:
         checked = filter(None, (self._lost.get(stored.key), self._outdated.get(stored.key)))
         return any((one.ino, one.etag) == (stored.ino, stored.etag) for one in checked)
 
+    def may_repair(self, stored: StoredObject) -> bool:
+        """Returns whether a check without repairs has missed an object of ckptfs that a node has."""
+        return self._outdated.get(stored.key) == stored and not stored.is_foreign
+
     def lacking(self, path: str) -> list[StoredObject]:
         """Returns the first such objects at or below a key."""
         below = f"{path}/".lstrip("/")
@@ -370,7 +392,7 @@ class ObjectCheck:
         reason = "no answer"
         with trio.move_on_after(self._timeout_s):
             while left:
-                checked = await self.check(left)
+                checked = await self.check(left, repairs=False)
                 unconfirmed_keys |= checked.missing
                 unconfirmed_keys |= {
                     key for key, error in checked.unknown.items() if isinstance(error, StoreRefused)
@@ -419,7 +441,7 @@ class ObjectCheck:
         after = ""
         while page := self._objects.page(after, OBJECTS_AT_ONCE):
             after = page[-1].key
-            if (await self.check(page)).unknown:
+            if (await self.check(page, repairs=False)).unknown:
                 return False
         for key, found in list(self._lost.items()):
             if self._objects.get(key) != found:

@@ -1,14 +1,24 @@
-"""Objects that another program has deleted: the last copy stays in memory, and is uploaded again."""
+"""Objects that another program has deleted: the last copy stays in memory, and `ckptfs wait` uploads it again."""
 
 import os
+from collections.abc import Callable
 from pathlib import Path
+
+import pytest
 
 from tests.s3.bucket import PREFIX
 from tests.s3.mounted.lib import S3Mount
+from tests.support.faults import STOPPED_TIMERS
 from tests.support.waiting import wait_until
 
 
-def test_files_are_not_evicted_if_their_objects_are_missing(node: S3Mount, directory: Path) -> None:
+def test_files_are_not_evicted_if_their_objects_are_missing(
+    own: Callable[..., S3Mount], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # the watch would follow the deletions
+    monkeypatch.setenv(STOPPED_TIMERS, "replicator.writeback.others.bucket_watch.INTERVAL_S")
+    node = own()
+    (directory := node.path / "files").mkdir()
     files = {f"f{number:02}": os.urandom(5000) for number in range(40)}
     for name, data in files.items():
         (directory / name).write_bytes(data)

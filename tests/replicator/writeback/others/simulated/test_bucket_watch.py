@@ -157,7 +157,7 @@ def test_a_deleted_run_goes_with_its_directories(nodes):
 
 @ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("is_evicted", [False, True], ids=["in RAM", "evicted"])
-def test_saved_files_are_kept_while_a_node_has_them(nodes, is_evicted):
+def test_replaced_files_are_kept_while_a_node_has_them(nodes, is_evicted):
     async def story(cluster, members):
         for key in ("deleted.txt", "replaced.txt"):
             await members[-1].write(key, b"ours")
@@ -168,14 +168,67 @@ def test_saved_files_are_kept_while_a_node_has_them(nodes, is_evicted):
         for text in (b"theirs", b"again"):
             cluster.store.put("replaced.txt", text, {})
             await cluster.sleep(MINUTE_S)
-            deleted = {} if is_evicted else {"deleted.txt": b"ours"}
-            assert objects_of(cluster) == deleted | {"replaced.txt": text}
+            assert objects_of(cluster) == {"replaced.txt": text}
             for node in members:
                 shown = text if is_evicted else b"ours"
-                assert await files_of(node) == deleted | {"replaced.txt": shown}
-            assert ("deleted files: 1," in await lines_of(members[-1])) == is_evicted
+                assert await files_of(node) == {"replaced.txt": shown}
+            assert "deleted files: 1," in await lines_of(members[-1])
 
     play(story, nodes)
+
+
+async def _looks(cluster, members, rng):
+    """Does what may find a missing object before the watch."""
+    for _ in range(rng.randrange(3)):
+        node, command = rng.choice(members), rng.choice(("status", "evict"))
+        await (lines_of(node) if command == "status" else node.ask("evict", "run", recursive=True))
+        await cluster.sleep(rng.choice((0, 4)))
+
+
+@ALSO_IN_A_CLUSTER
+@pytest.mark.parametrize("seed", mostly_long(range(24), 0, 1, 2, 3))
+def test_deleted_checkpoints_stay_deleted(seed, nodes):
+    rng = random.Random(seed)
+    prefix = ("run/step_3/", "run/step_1/", "run/", "run/notes")[seed % 4]
+
+    async def story(cluster, members):
+        job = Process(members[-1])
+        await job.write("run/notes.txt", b"ours")
+        for step in (1, 2, 3):
+            for name in ("a.pt", "b.pt", "config.json"):
+                await job.write(f"run/step_{step}/{name}", rng.randbytes(70_000))
+            await members[-1].ask("wait")
+            await cluster.sleep(20 + 10 * rng.random())
+        for key in sorted(key for key in cluster.store._objects if key.startswith(prefix)):
+            cluster.store.delete(key)
+            await cluster.sleep(rng.choice((0, 0, 1)))
+        expected = objects_of(cluster)
+        await _looks(cluster, members, rng)
+        await cluster.sleep(MINUTE_S)
+        await job.kill()  # no recovery brings them back either
+        await cluster.sleep(MINUTE_S)
+        await members[0].ask("wait")
+        assert await files_of(members[-1]) == expected == objects_of(cluster)
+        assert [path for path in await members[0].walk() if path.startswith(prefix)] == []
+
+    play(story, nodes, LARGE * (seed // 4 % 2), seed)
+
+
+@ALSO_IN_A_CLUSTER
+@pytest.mark.parametrize("prefix", ["run/step_2/b.pt", ""], ids=["a shard", "the whole bucket"])
+@pytest.mark.parametrize("seed", mostly_long(range(6), 0))
+def test_damage_of_the_bucket_is_repaired(seed, prefix, nodes):
+    async def story(cluster, members):
+        await members[-1].write("notes.txt", b"ours")
+        await save(members[-1], "run/step_1", "run/step_2")
+        await cluster.sleep(5 * seed)
+        expected = objects_of(cluster)
+        for key in [key for key in cluster.store._objects if key.startswith(prefix)]:
+            cluster.store.delete(key)
+        await cluster.sleep(2 * MINUTE_S)
+        assert await files_of(members[-1]) == expected == objects_of(cluster)
+
+    play(story, nodes, seed=seed)
 
 
 @ALSO_IN_A_CLUSTER
