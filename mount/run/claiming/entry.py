@@ -58,7 +58,8 @@ class OtherStarts:
     """Follows the starts on *board* other than *me*. Create it before the nodes meet.
 
     `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist,
-    with the time of that proof.
+    with the time of that proof. `overruled`: of the other jobs that count as dead only for their silence, with the time
+    of their notes.
     """
 
     def __init__(self, board: DirectoryBoard, me: JobStart, claim: JobClaim) -> None:
@@ -67,6 +68,7 @@ class OtherStarts:
         self._claim = claim
         self._silences: dict[str, Silence] = {}
         self.paused: dict[str, float] = {}
+        self.overruled: dict[str, float] = {}
         self._knock_s = 0.0
         self.earlier: set[str] = set()
         with contextlib.suppress(OSError):
@@ -83,7 +85,10 @@ class OtherStarts:
         for start, touched_s in read_starts(self._board).items():
             if start.id == self._me.id:
                 continue
-            if self._life_of(start, touched_s).is_over:
+            self.overruled.pop(start.id, None)
+            if (life := self._life_of(start, touched_s)).is_over:
+                if life is Life.SILENT and start.job != self._me.job:
+                    self.overruled[start.id] = touched_s
                 remove_start(self._board, start)
             else:
                 starts.append(start)
@@ -295,7 +300,7 @@ class JobEntry:
         if action is Action.JOIN and cause is not None:
             self._me = replace(self._me, session=cause.session)
         phase = {Action.BARE: Phase.BARE, Action.CONTEND: None}.get(action, Phase.STARTING)
-        self._presence.keep(self._me, phase)
+        self._presence.keep(self._me, phase, dict(self._others.overruled))
         if action is Action.MOUNT:
             with contextlib.suppress(OSError):
                 remove_forgotten(self._board)

@@ -6,9 +6,11 @@ import time
 
 import pytest
 
+from fs.safety_times import BEAT_S
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.owner import release_ended
-from tests.mount.run.claiming.test_other_jobs import finish, has_mount, srun, start_notes, with_etcd
+from mount.system.exit_status import EXIT_BUSY
+from tests.mount.run.claiming.test_other_jobs import finish, srun, start_notes, with_etcd
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_directory_is_truth import TOOLS, bare, in_bucket
 from tests.s3.bucket import PREFIX
@@ -47,17 +49,16 @@ def take_for_silent(site):
 
 
 @long
-def test_job_uploads_again_while_its_successor_runs(site):
+def test_job_uploads_again_after_its_successor(site):
     first = srun(site, 1, "a", f"save 1; {STORE}; echo ready; await go; save 2")
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
-    second = srun(site, 2, "b", "await end; echo 1 > scores.json")
-    assert has_mount(second) and "has been silent" in second[0].output
+    second = srun(site, 2, "b", "echo 1 > scores.json")
+    assert "has been silent" in second[0].succeeds()
     resume(first)
     site.flag("go")
-    assert SHARED in first[0].succeeds()
+    finish(site, *first)
     assert bare(site.store, "cat latest") == "step_2"
-    finish(site, *second)
     assert (
         bare(site.store, "ls -A").split() == ".ckptfs-tier latest scores.json step_1 step_2".split()
     )
@@ -85,16 +86,22 @@ def test_two_jobs_keep_their_saves_and_the_later_has_the_name(site, nodes):
 
 
 @long
-@pytest.mark.xfail(strict=True, reason="a paused job goes on beside its successor")
-def test_paused_job_and_its_successor_do_not_both_lock(site):
-    script = "exec 5> lock; flock -n 5; echo ready; await end"
-    pause(first := srun(site, 1, "a", script))
-    take_for_silent(site)
+@pytest.mark.parametrize("returns", [True, False])
+def test_successor_stops_if_a_paused_job_goes_on(site, returns):
+    script = "trap 'echo stopped; exit 0' TERM; exec 5> lock; flock -n 5; echo ready; await end"
+    first = srun(site, 1, "a", script)
+    wait_until(lambda: "running" in start_notes(site), "the note")
+    pause(first)
     (second,) = srun(site, 2, "b", script)
     second.until_printed("ready")
-    resume(first)
-    site.flag("end")
-    assert [task.wait() for task in site.tasks] != [0, 0]
+    if returns:
+        resume(first)
+        assert second.wait() == EXIT_BUSY and "stopped" in second.output
+        finish(site, *first)
+    else:
+        time.sleep(2 * BEAT_S)
+        first[0].kill_all()
+        finish(site, second)
 
 
 @long
