@@ -191,6 +191,8 @@ def _has_loaded_beside(job: WritingJob, file: Write) -> bool:
 def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     """Returns the changes that are undone because of a lost or torn file."""
     save, is_lost = case.save, file in case.facts.lost
+    if not is_lost and (alone := _state_after_end(case, file)) is not None:
+        return alone
     if case.is_beside(file):
         if not is_lost and case.job.is_best(file.key):
             return [write for write in save.writes if case.job.is_best(write.key)]
@@ -217,6 +219,27 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
         # last/ is a copy of the declared step_4/, and policy_5.pt has come long after it.
         return [one for one in writes if one.ended_ns > file.began_ns - DUE_NS]
     return writes[_length_of_whole_save(case, writes, file) :]
+
+
+def _state_after_end(case: ComparedSave, file: Write) -> list[Write] | None:
+    """Decides about a small fixed name that is torn after the declared end of a save; None for other files.
+
+    That save stays. So the version before returns only if it is of that save too.
+    """
+    saves, old_ns = case.job.saves[: case.job.saves.index(case.save) + 1], file.replaced_ns
+    if len(saves) > 1 and [*case.save.files.values()] == [file]:
+        saves.pop()  # nothing else shows that the next save has begun
+    *earlier, save = saves
+    ended_ns = max((one.ended_ns for one in save.writes if one.key in save.ends), default=0)
+    if file.role in save.large_roles or not (
+        old_ns and save.large and 0 < ended_ns <= file.began_ns
+    ):
+        return None
+    if file.key in save.ends or file.is_by_product:
+        return None
+    before_ns = max((one.ended_ns for other in earlier for one in other.large), default=0)
+    since_ns = (before_ns + save.large[0].began_ns) // 2
+    return [file] if since_ns < old_ns < (ended_ns + file.began_ns) // 2 else []
 
 
 def _length_of_whole_save(case: ComparedSave, writes: list[Write], broken: Write) -> int:

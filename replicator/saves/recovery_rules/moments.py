@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
 from fs.checkpoints.records import SavedFile
+from fs.checkpoints.save import Evidence
 from fs.checkpoints.vocabulary import is_named_like_marker, is_tracker
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
@@ -138,6 +139,8 @@ class Moment:
             if write.kind is Kind.FILE and write.role not in self._decision.save.large_roles:
                 versions[write.key].append(write)
         first_ns = min((one.began_ns for one in filter(self._is_weights, undone)), default=0)
+        if not first_ns and self._decision.evidence is Evidence.CERTAIN:
+            first_ns = max(one.active_ns for one in self._job.writers)  # model.pt.tmp is open
         spans = [*sorted(span for span in spans if span[0] < first_ns), (first_ns, first_ns)]
         reads_ns = (read.ended_ns for writer in self._job.writers for read in writer.reads)
         saved_ns = (one.ended_ns for one in self._changes if self._is_weights(one))
@@ -146,6 +149,7 @@ class Moment:
         pauses = [(old[1], new[0]) for old, new in itertools.pairwise(spans)]
         pauses = pauses or [(start_ns, first_ns)]
         declared = {one for save in saves if save.is_committed is not None for one in save.writes}
+        deleted_ns = {one.key: one.began_ns for one in self._changes if one.kind is Kind.DELETE}
         for key, own in versions.items():
             between = [[one for one in own if low <= one.began_ns < high] for low, high in pauses]
             if max(map(len, between)) > CHATTY:
@@ -156,8 +160,13 @@ class Moment:
                 raise NoMoment(f"{key} may have ended the save before, and would be undone too")
             if key in self._chatty or not last or last[-1].replaced_ns is None or last[-1].is_open:
                 continue
-            if declared.issuperset(last) or self._group_of(key) or self._is_by_product(last[0]):
+            low_ns, high_ns = pauses[-1]
+            may_be_end = 3 * (last[0].began_ns - low_ns) < high_ns - low_ns
+            is_declared = declared.issuperset(last) and not may_be_end
+            if is_declared or self._group_of(key) or self._is_by_product(last[0]):
                 continue
+            if deleted_ns.get(key, 0) > last[-1].began_ns:
+                continue  # it is of a finished trial
             if is_known:
                 continue  # the keeper reads the text of `latest`
             alike = [
@@ -301,21 +310,25 @@ class Moment:
         else:
             is_soon = bool(times_ns) and gap_ns < min(DUE_NS, age_ns / 3)
             is_successor = is_soon and _is_own(job, deletion, added)
-        is_successor = is_successor and not self._has_exported(saved_ns, deletion.began_ns)
+        is_successor = is_successor and not self._has_finished(saved_ns, deletion)
         if not (is_successor and gap_ns <= max(age_ns, SECOND_NS)):
             raise NoMoment(
                 f"{file.key} was deleted before that save, and may be meant to stay away"
             )
         return deletion.began_ns
 
-    def _has_exported(self, saved_ns: int, until_ns: int) -> bool:
-        """Returns whether the job has written stage1_final.pt after a save, which it then no longer needs."""
-        weights = [one for one in self._changes if one.is_data and not one.is_by_product]
+    def _has_finished(self, saved_ns: int, deletion: Write) -> bool:
+        """Returns whether the job has written a result for a deleted save: final.pt before, or fold_1.pt next."""
+        files = (one for one in self._changes if one.kind is Kind.FILE and one.is_data)
+        weights = [one for one in files if not one.is_by_product]
         counts = Counter(one.role for one in weights)
+        deleted = {one.role for one in self._changes if one.kind is Kind.DELETE}
+        following = [one for one in weights if one.began_ns > deletion.began_ns][:1]
+        before = (one for one in weights if saved_ns + DUE_NS < one.began_ns < deletion.began_ns)
         return any(
-            saved_ns + DUE_NS < one.began_ns < until_ns and counts[one.role] == 1
-            for one in weights
-            if one.kind is Kind.FILE and not (self._group_of(one.key) or self._is_state(one))
+            not (self._group_of(one.key) or self._is_state(one) or one.role in deleted)
+            for one in (*(one for one in before if counts[one.role] == 1), *following)
+            if one.replaced_ns is None
         )
 
 
@@ -349,7 +362,8 @@ def _count_opening(
     count = len(gaps_ns) - 1 - gaps_ns.index(longest_ns)
     is_clear, total = longest_ns >= 2 * second_ns, len(gaps_ns) - 1
     at_once = sum(1 for _ in itertools.takewhile(lambda ns: ns <= SECOND_NS, gaps_ns[:-1]))
-    if early == count or (is_clear and early is None):
+    # A job may also write state.json once at its start.
+    if early == count or (is_clear and early in (None, count + 1)):
         return count
     if at_once:
         # The job also writes state.json at its start, or between its saves.

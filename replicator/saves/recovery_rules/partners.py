@@ -40,10 +40,7 @@ def with_partners(
     began_ns, parents = decision.save.began_ns, {one.id: one for one in others}
     for other in sorted(others, key=lambda one: abs(one.active_ns - began_ns)):
         job = decision.job
-        beside = _changes_in_step(job, decision.save, other, LAG_SHARE)
-        if not beside and _shares_launcher(job, other):
-            beside = _changes_in_step(job, decision.save, other, 2 * LAG_SHARE)  # a slow critic
-        if not beside:
+        if not (beside := _changes_in_step(job, decision.save, other)):
             continue
         theirs = [write for writes in beside.values() for write in writes]
         is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
@@ -80,7 +77,7 @@ def _is_unfinished(partner: Writer, beside: Beside) -> bool:
 # who saves in step
 
 
-def _changes_in_step(job: WritingJob, save: Burst, other: Writer, share: float) -> Beside:
+def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
     """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own."""
     own = [one for one in job.saves if not save.kind or one.kind & save.kind]
     own = [one for one in own if one.ended_ns > other.born_ns]
@@ -96,7 +93,7 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer, share: float) 
 
     since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
     pause_ns = own[-1].began_ns - since_ns
-    margin_ns = max(2 * MIN_PAUSE_NS, share * pause_ns)
+    margin_ns = max(2 * MIN_PAUSE_NS, LAG_SHARE * pause_ns)
     beside: Beside = {}
     for write in changes:
         nearest = min(own, key=lambda one: _distance_ns(one, write))
@@ -117,8 +114,6 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer, share: float) 
     # Jobs with paces of their own meet at times, but drift.
     drifts_ns = [abs(new - old) for old, new in itertools.pairwise(lags_ns)]
     is_usual &= min(drifts_ns, default=0) <= max(SECOND_NS, margin_ns / 3)
-    if share > LAG_SHARE:
-        is_usual &= len(drifts_ns) > 1 and max(drifts_ns) <= max(SECOND_NS, margin_ns / 6)
     # A process that has saved again since did not depend on the job.
     until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)
     has_gone_on = any(one.began_ns > until_ns and not one.is_open for one in strays)
@@ -189,10 +184,6 @@ def _derives(job: WritingJob, other: Writer, theirs: list[Write]) -> bool:
 # proof that two processes are one job
 
 
-def _shares_launcher(job: WritingJob, other: Writer) -> bool:
-    return any(not set(one.launchers).isdisjoint(other.launchers) for one in job.writers)
-
-
 def _is_of_job(
     job: WritingJob, other: Writer, theirs: list[Write], parent: Writer | None, group_of: GroupOf
 ) -> bool:
@@ -201,7 +192,7 @@ def _is_of_job(
     weights = [write for write in theirs if write.is_data]
     if weights and _trials(weights) != _trials(own):
         return False  # one allocation of Slurm runs seed_1/ and seed_2/
-    if _shares_launcher(job, other):
+    if any(not set(one.launchers).isdisjoint(other.launchers) for one in job.writers):
         return True
     family = {one.parent for one in job.writers}
     has_ended = parent is not None and 0 < parent.ended_ns < other.ended_ns + PARTNER_NS

@@ -127,6 +127,10 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
         earlier = [successor]
     if (finished := _finished_part(whole, decision, scene)) is not None:
         earlier = [finished]
+    elif whole.ends and len(writes) == 1 and not (writes[0].is_data or decision.is_loss):
+        # state.json was torn after the end of a save, which stays.
+        rest = [one for one in whole.writes if one not in undone]
+        earlier = [Burst(rest, whole.large_roles, whole.ended_by, whole.ends)]
     obstacles = []
     for base in _bases(earlier, decision, scene):
         skipped = earlier

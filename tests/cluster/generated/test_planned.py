@@ -73,6 +73,12 @@ MENDED = {
     "the fixed names of a finished trial return": ("trials", 26, 60),
     "a sibling counts as a part of the job": ("siblings", 1, 26),
     "a sibling blocks the recovery": ("siblings", 36, 11),
+    "a torn early state takes a whole save along": ("early-state", 110, 45),
+    "a late state goes back without its weights": ("early-state", 142, 47),
+    "a late state goes back with the next save": ("early-state", 431, 25),
+    "the pointer of a finished trial returns": ("trials", 135, 40),
+    "a trial returns although its result has followed": ("trials", 204, 12),
+    "a sibling at twice the pace goes back": ("siblings", 130, 29),
     "one partner goes back alone": ("in-step", 43, 54),
     "a partner with a temporary file goes back alone": ("in-step-lost", 2, 67),
     "a torn export takes last/ back": ("copied", 80, 83),
@@ -82,6 +88,10 @@ MENDED = {
 # One kill for each fault that the recovery still has.
 KNOWN_FAULTS = {
     "an output inside a save stays without it": ("outputs", 11, 58),
+    "a trial that dies after its last deletion gets its save back": ("trials", 181, 21),
+    "a torn output of an unknown name takes a save along": ("outputs", 398, 18),
+    "two slots go back together": ("uneven", 458, 71),
+    "a partner stays in its second save": ("in-step", 350, 30),
     "half a deletion of the only committed save": ("even", 1807, 22),
 }
 SEEDS = 100

@@ -92,7 +92,6 @@ STAY = {
     "a second final model": f"final.pt !0 {saves(PAIR)} model.pt final.pt optim.pt... !kill",
     "the final model of a launched neighbour": f"{saves('x/a.pt 1:y/a.pt')} "
     "x/a.pt... 1:y/a.pt 1:y/final.pt !kill 1:!kill",
-    "a slow launched critic": f"{saves('x/a.pt 15s 1:y/b.pt', pause_s=25)} x/a.pt 15s 1:y/b.pt... !kill 1:!kill",
     "a removed output": f"{saves('model.pt')} !0 9s 1:-model.pt 2:^1 2s 2:model.pt... 2:!kill 1:!1",
     "a result after the first file": f"{saves(PAIR)} model.pt out_1.bin optim.pt... !kill",
     "weights or a result": f"{saves('qz_#.h5 a.pt')} qz_4.h5 a.pt... !kill",
