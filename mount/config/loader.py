@@ -288,7 +288,7 @@ _TYPES = {"`float`": "a number", "`int`": "a whole number", "`str`": "a string i
 _TYPES |= {"`bool`": "true or false", "`array`": "a list", "`object`": "a table"}
 _EXPECTED: dict[object, str] = {kind: _TYPES[f"`{kind.__name__}`"] for kind in (bool, int, float)}
 _CHOICES = {
-    "fsync": "'local', 'replicated' or 'durable'",
+    "fsync": "'safe', 'local', 'replicated' or 'durable'",
     "on_loss": "'recover' or 'fail'",
     "log_format": "'text' or 'json'",
     "log_level": "'debug', 'info', 'warning' or 'error'",
