@@ -4,6 +4,7 @@
     python examples/stall_and_goodput.py /ckpt --baseline /var/tmp --png stall.png
 
 A small training loop saves every few steps (write, fsync, rename), in turns to the mount and to the baseline directory.
+The file `latest` declares each save, so its fsync need not wait for a copy once the save before is safe.
 The times depend on this machine, so only their ratio is meaningful. The *stall* is the time for which a save blocks
 training. The *goodput* is the share of the time that is spent on training. Before each save, to either target, the
 script touches free memory: a virtual machine may otherwise have to get it from its host during the save.
@@ -51,6 +52,7 @@ def save(state: dict[str, torch.Tensor], path: Path) -> float:
         file.flush()
         os.fsync(file.fileno())
     os.replace(temporary, path)
+    path.with_name("latest").write_text(path.name)  # declares the save
     return time.perf_counter() - begin
 
 

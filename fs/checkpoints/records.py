@@ -254,6 +254,13 @@ class RefusalReport(msgspec.Struct, frozen=True):
     is_torn: bool = False
 
 
+class DeclaredSeries(msgspec.Struct, frozen=True, array_like=True):
+    """The files of a series with a safe save (fs.checkpoints.declared_series). *is_stored*: the store has one."""
+
+    patterns: tuple[str, ...]
+    is_stored: bool
+
+
 class KeeperNotes(msgspec.Struct, omit_defaults=True):
     """Facts about all series: the names that jobs have shown (fs.checkpoints.names.Lessons), and recoveries.
 
@@ -269,6 +276,7 @@ class KeeperNotes(msgspec.Struct, omit_defaults=True):
     reports: list[RecoveryReport] = []
     warnings: list[tuple[str, str]] = []
     refusals: list[RefusalReport] = []
+    declared: dict[str, DeclaredSeries] = {}
 
 
 class UnreadableRecord(CkptfsError):

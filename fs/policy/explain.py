@@ -84,6 +84,8 @@ def _explain_settings(numbered: NumberedRule, group: Group | None) -> list[str]:
         )
     if rule.fsync == "durable":
         lines.append("fsync returns when the file is uploaded, whatever persist says")
+    elif rule.fsync == "local":
+        lines.append("fsync returns at once, so synced bytes can be lost with their node")
     return lines
 
 

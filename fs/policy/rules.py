@@ -224,11 +224,12 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         _doc("evict this many of the newest checkpoints last, and older ones first; 0 to 10000"),
     ] = 0
     fsync: Annotated[
-        Literal["local", "replicated", "durable"],
+        Literal["safe", "local", "replicated", "durable"],
         _doc(
-            "what fsync(2) of a save waits for: nothing (`local`), replicas (`replicated`), the upload (`durable`)"
+            "what fsync(2) and a move into the mount wait for: another node or the store, except in a declared save "
+            "with a safe predecessor (`safe`); nothing (`local`); all replicas (`replicated`); the upload (`durable`)"
         ),
-    ] = "local"
+    ] = "safe"
     pin: Annotated[bool, _doc("never evict these files from memory")] = False
     max_age: Annotated[
         str, _doc("longest delay before the upload, regardless of `persist`: `2h`")

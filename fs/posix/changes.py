@@ -24,10 +24,8 @@ from xxhash import xxh3_64_digest
 
 from fs import presence
 from fs.cache.open_files import OpenFiles
-from fs.checkpoints.names import is_part_of_save
 from fs.metadata.catalog import LockLost
 from fs.metadata.database import Index
-from fs.metadata.paths import ObjectKeys
 from fs.metadata.sidecars import SHARED_MEMORY, database_of
 from fs.posix.slices import WORD_BYTES, Ranges, Step, StepKind, copy_sparse, read, store_of
 from fs.threads import run_in_thread
@@ -280,12 +278,6 @@ class Changes:
     def needs_plain_lane(self, ino: int) -> bool:
         is_edited = self.has_editors(ino) and not self.only_appends(ino)
         return is_edited and ino not in self._open_files.mapped
-
-    def is_synchronous(self, ino: int) -> bool:
-        """Returns whether each write must wait like an fsync: a file has O_SYNC or O_DSYNC, and is in no save."""
-        if not self._open_files.writer_flags(ino) & os.O_DSYNC:
-            return False
-        return not any(map(is_part_of_save, ObjectKeys(self._index).keys(ino)))
 
     def sees_writes(self, ino: int) -> bool:
         """Returns whether all writes to a file pass through the worker."""

@@ -44,6 +44,7 @@ from fs.metadata.usage import PREVIEW_XATTR, USAGE_XATTR, FileUse, is_preview, i
 from fs.posix.changes import Changes
 from fs.posix.fences import Fences
 from fs.posix.leaks import LeakedSaves
+from fs.posix.moves import Callers, Moves
 from fs.posix.names import KeyChecks, require_length, require_rename_flags, require_unreserved
 from fs.posix.orphans import Orphans
 from fs.posix.previews import Previews
@@ -105,9 +106,6 @@ def _only_appends(flags: int) -> bool:
 class CopyChecks(Protocol):
     """Delays calls until the copies of a file, in the store or on other nodes, allow them. Raises FsError."""
 
-    async def wait_fsync(self, ino: int) -> None:
-        """Waits in fsync(2) for the copies that the rules and the order of changes require."""
-
     async def keep_order(self, ino: int, uid: int, destination: tuple[int, bytes] | None) -> None:
         """Waits until other nodes have the synced bytes that a user's change must not pass. *ino*: 0 if it is new."""
 
@@ -130,6 +128,19 @@ class CopyChecks(Protocol):
         """Notes that the last writer of a file is done. Its last version may follow."""
 
 
+class Syncs(Protocol):
+    """Delays calls until a file survives this node. Raises FsError."""
+
+    async def wait(self, ino: int, *, is_move: bool) -> None:
+        """Waits for the current version, after an fsync(2) or at the end of a move."""
+
+    async def after_naming(self, attr: Attr) -> None:
+        """Waits for the new name of a file that was synced, or of a directory with such files."""
+
+    @property
+    def callers(self) -> Callers: ...
+
+
 class _MergingCatalog(SharedCatalog, Merges, Protocol):
     changes: Changes
 
@@ -142,6 +153,7 @@ class Vfs:
     - *copies*: None if all files are only here.
     - *key_checks* refuses names that the object store cannot store; None without an object store.
     - *fences* refuses the changes of processes that another node has replaced; None without a cluster.
+    - *syncs*: None if no file can survive this node.
     """
 
     def __init__(
@@ -155,7 +167,10 @@ class Vfs:
         copies: CopyChecks | None = None,
         key_checks: KeyChecks | None = None,
         fences: Fences | None = None,
+        syncs: Syncs | None = None,
     ) -> None:
+        self._syncs = syncs
+        self._moves = None if syncs is None else Moves(index, open_files, syncs.callers)
         self.fences = fences
         self.index = index
         self._key_checks = key_checks
@@ -200,6 +215,9 @@ class Vfs:
             for ino in self.open_files.writing_inodes():
                 if (attr := self.index.attr(ino)) and is_unclosed(self.index, attr):
                     self.previews.watch(ino)
+        if self._moves is not None:
+            for attr in filter(None, map(self.index.attr, self.open_files.writing_inodes())):
+                self._moves.recover(attr)
         if fresh_mount:
             self.index.forget_ops()
             self._rescan_backing_files()
@@ -290,7 +308,7 @@ class Vfs:
         if change.size and attr.cached and self._copies is not None:  # truncate(2) needs no open
             await self._copies.check_contents(attr, os.O_WRONLY)
             attr = self._attr_with_contents(ino)
-        self._notice_change(attr)
+        self._notice_change(before := attr)
         if change.size is not None:
             attr = await self._prepare_change(attr, truncates=change.size == 0)
             self._admit_writer(ino, op)
@@ -323,6 +341,8 @@ class Vfs:
         if change.size is not None:
             self.open_files.note_new_version(attr)
             await self._wait_freed(queued, op)
+        elif self._moves and await self._moves.ends_with_time(before, change.mtime_ns, op):
+            await self._sync(ino, is_move=True)
         return attr
 
     async def _before_change(self, attr: Attr | None, op: Op) -> None:
@@ -575,7 +595,10 @@ class Vfs:
         await self._before_change(self.index.attr(ino), op)
         await self.admit_name(parent, name, op)
         attr = await self.catalog.link(ino, parent, name, self.arena.now_ns(), op)
-        return self._current(attr)
+        attr = self._current(attr)
+        if self._syncs is not None and op.op_id:
+            await self._syncs.after_naming(attr)
+        return attr
 
     async def unlink(self, parent: int, name: bytes, op: Op) -> None:
         """Removes a name. If it was the last one and the file is not open, the memory is free on return."""
@@ -617,6 +640,8 @@ class Vfs:
         if self._copies is not None:
             self._copies.after_rename(source, destination)
         await self._wait_freed(queued, op)
+        if self._syncs is not None and op.op_id and (moved := self.index.child(*destination)):
+            await self._syncs.after_naming(moved)
 
     def on_name_removed(self, attr: Attr | None) -> None:
         """Frees an inode whose last name was removed, unless it is open."""
@@ -694,7 +719,7 @@ class Vfs:
         if self._copies is not None and may_be_database(name, flags):
             with contextlib.suppress(FsError):  # its first lock or close tries again
                 await self._copies.share(attr.ino)
-        fh = await self._writable_handle(attr.ino) if writable else attr.ino | FH_CACHED
+        fh = await self._writable_handle(attr.ino, op) if writable else attr.ino | FH_CACHED
         return fh, self.with_links(self._current(self.index.attr(attr.ino) or attr))
 
     async def open(self, ino: int, flags: int, op: Op) -> int:
@@ -790,7 +815,9 @@ class Vfs:
                 if self.open_files.note_release(ino | FH_CACHED | FH_WRITABLE):
                     self.handle_last_close(ino)
                 raise
-        return await self._writable_handle(ino) if writable else ino | FH_CACHED
+        if self._moves is not None and not writable:
+            self._moves.note_reader(attr)
+        return await self._writable_handle(ino, op) if writable else ino | FH_CACHED
 
     async def _prepare_hidden_edit(self, ino: int, *, may_be_mapped: bool) -> None:
         """Keeps the published contents of a file whose new writer cannot get the plain lane."""
@@ -801,7 +828,7 @@ class Vfs:
             return
         await self.changes.take_base(ino, may_copy=not may_be_mapped)
 
-    async def _writable_handle(self, ino: int) -> int:
+    async def _writable_handle(self, ino: int, op: Op) -> int:
         """Frees space for a file that was opened for writing, and returns its handle.
 
         Errors are only logged: the open has succeeded.
@@ -812,6 +839,8 @@ class Vfs:
                     await self._cache.admission.make_room_for_writer(ino)
                 if self.open_files.writer_flags(ino) & os.O_DSYNC:  # its writes send no request
                     await self._written.note_synced(ino)
+                if self._moves is not None:
+                    await self._moves.note_writer(ino, op)
             except Exception:
                 log.exception("cannot free space for writing to inode %d", ino)
         return ino | FH_CACHED | FH_WRITABLE
@@ -831,7 +860,9 @@ class Vfs:
         """Handles close(2) of one descriptor: the contents get a new version if they have changed."""
         if fh & FH_WRITABLE:
             ino = fh & FH_INO_MASK
-            if not await self._close_without_version(ino):
+            if self._moves is not None and ino in self._moves.arriving:
+                await self._sync(ino, is_move=True)
+            elif not await self._close_without_version(ino):
                 await self._note_usage(ino, is_sync=False)
                 await self._flush(ino)
             await self.snapshots.wait_in_sync(ino)
@@ -905,10 +936,13 @@ class Vfs:
             await self._written.before_version(attr, is_sync=is_sync)
 
     async def fsync(self, fh: int) -> None:
-        """Completes the current version, then waits for the conditions of user rules, such as replication."""
-        ino = fh & FH_INO_MASK
-        await self._note_usage(ino, is_sync=True)
-        if fh & FH_WRITABLE or self.open_files.has_writers(ino):  # any descriptor syncs all writes
+        """Completes the current version, and waits until it survives this node."""
+        await self._sync(fh & FH_INO_MASK, is_move=False, is_writer=bool(fh & FH_WRITABLE))
+
+    async def _sync(self, ino: int, *, is_move: bool, is_writer: bool = False) -> None:
+        if (attr := self.index.attr(ino)) is not None and stat.S_ISREG(attr.mode):
+            await self._note_usage(ino, is_sync=True)
+        if is_writer or self.open_files.has_writers(ino):  # any descriptor syncs all writes
             await self._keep_order(self.index.attr(ino))
             await self._check_written(ino)
             # stores through a mapping do not change the mtime, but must be replicated or uploaded too
@@ -918,8 +952,9 @@ class Vfs:
                 await self._finish_version(ino, mapped=mapped)
             if self.index.attr(ino) != before:
                 ino = self.index.node_ids.current(ino)  # it may have been merged
-        if self._copies is not None:
-            await self._copies.wait_fsync(ino)
+        if self._syncs is not None:
+            with self._written.waiting_for_copy(ino):
+                await self._syncs.wait(ino, is_move=is_move)
         await self.snapshots.wait_in_sync(ino)
 
     async def release(self, fh: int) -> None:
@@ -929,6 +964,8 @@ class Vfs:
     def on_written(self, ino: int) -> None:
         if not self.open_files.count_writers(ino):
             self.changes.end(ino)
+            if self._moves is not None:
+                self._moves.arriving.discard(ino)
             if self.fences is not None:
                 self.fences.forget_writers(ino)
         if self._copies is not None:

@@ -441,6 +441,10 @@ class Writing:
 
     # children with an inherited descriptor (heirs)
 
+    def is_synchronous(self, ino: int) -> bool:
+        """Returns whether each write must wait like an fsync, because a writer has O_SYNC or O_DSYNC."""
+        return bool(self._open_files.writer_flags(ino) & os.O_DSYNC)
+
     def note_opener(self, ino: int, process: Callable[[], int]) -> None:
         """Notes that a process has opened a file for writing. *process* finds its ID in /proc; 0: unknown."""
         openers = self._openers[ino].openers if ino in self._openers else set()

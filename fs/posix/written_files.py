@@ -10,7 +10,8 @@ import contextlib
 import errno
 import math
 import os
-from collections import OrderedDict
+from collections import Counter, OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import trio
@@ -85,6 +86,7 @@ class WrittenFiles:
         self._catalog = catalog
         self._objects = ObjectTable(index)
         self._files: OrderedDict[int, WrittenFile] = OrderedDict()
+        self._waiting: Counter[int] = Counter()
 
     def of(self, attr: Attr) -> WrittenFile:
         if (file := self._files.get(attr.ino)) is None:  # it was opened under an earlier worker
@@ -152,6 +154,19 @@ class WrittenFiles:
     def note_sized(self, ino: int) -> None:
         if (file := self._files.get(ino)) is not None:
             file.is_sized = True
+
+    @contextlib.contextmanager
+    def waiting_for_copy(self, ino: int) -> Iterator[None]:
+        """Surrounds the wait of an fsync(2). That time must not make a slow output of a save."""
+        began_s = trio.current_time()
+        self._waiting[ino] += 1
+        try:
+            yield
+        finally:
+            self._waiting -= Counter([ino])
+            if (file := self._files.get(ino)) is not None and file.changed_s <= began_s:
+                waited_s = trio.current_time() - began_s
+                file.first_s, file.changed_s = file.first_s + waited_s, file.changed_s + waited_s
 
     # usage
 
@@ -227,6 +242,8 @@ class WrittenFiles:
 
     async def review(self, attr: Attr) -> bool:
         """Looks at an open file that is no log. Returns whether it is an output. Raises OSError."""
+        if attr.ino in self._waiting:
+            return FileUse.OUTPUT in usage_of(self._index, attr.ino)
         file, now_s = self.look_at(attr), trio.current_time()
         file.hashed_s = file.hashed_s or now_s
         self._mend_cut(attr.ino)

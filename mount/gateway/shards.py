@@ -34,6 +34,7 @@ from pathlib import Path
 import msgspec
 
 from fs import presence
+from fs.checkpoints.declared_series import GATEWAY_FILE
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.shard_sizes import RECORD, SizesRecord, parsed_sizes, sizes_of
@@ -180,7 +181,7 @@ class Shards:
         *outdated*: the metadata of an earlier save. They are deleted before the rename, with their directory.
         """
         missing = [each for each in path.parents if not presence.exists(each)]
-        temporary = path.with_name(f"{TEMPORARY}{uuid.uuid4().hex}")
+        temporary = path.with_name(f"{GATEWAY_FILE}{uuid.uuid4().hex}")
         try:
             fd = _create(temporary)
         except FileNotFoundError:  # the retention has just removed the empty directory

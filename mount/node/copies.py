@@ -39,7 +39,7 @@ from mount.node.uploads import Uploads
 from mount.protocol.answers import ConfirmAnswer, FileReport
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.permissions import MOUNT_OWNER
-from mount.protocol.requests import ConfirmRequest, FsyncRequest, PersistRequest, StatesRequest
+from mount.protocol.requests import ConfirmRequest, PersistRequest, StatesRequest
 from replicator.cluster.names.versions import arena_of
 from replicator.writeback.durability import DURABLE, LOCAL, REMOTE, WRITING
 from replicator.writeback.others.checkpoint_check import CONFIRM_S
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
 REPLICATED, LOST = "replicated", "lost"
 STATES_S = 2.0  # `ckptfs ls` waits at most this long for the publishing node
 STATES_AT_ONCE = 200  # files in one message, which has at most 6 KiB
-# More would use up their time limit in the queue of forwarded commands. The others wait without one.
-FSYNCS_AT_ONCE = 64
 
 
 class Copies(CacheOwner):
@@ -75,7 +73,6 @@ class Copies(CacheOwner):
         self._cluster = cluster
         self._publishing = None if cluster is None else cluster.publishing
         self._coordinator = coordinator
-        self._fsyncs = trio.CapacityLimiter(FSYNCS_AT_ONCE)
         self._doubts_records = False  # the publishing node has missed objects in the store
 
     # for users
@@ -410,28 +407,6 @@ class Copies(CacheOwner):
     async def keep_order(self, ino: int, uid: int, destination: tuple[int, bytes] | None) -> None:
         if self._cluster is not None:
             await self._cluster.checks.keep_order(ino, uid, destination)
-
-    async def wait_fsync(self, ino: int) -> None:
-        if self._uploads is not None and self._uploads.schedule.waits_for_durable(ino):
-            await self._until_durable(self._uploads, ino)
-        if self._cluster is not None:
-            await self._cluster.checks.wait_fsync(ino)
-
-    async def _until_durable(self, uploads: Uploads, ino: int) -> None:
-        if self._cluster is None:
-            await uploads.durability.until_durable(ino)
-            return
-        request = FsyncRequest(self._cluster.names.metadata.inodes.ino(ino))
-        try:
-            while True:  # each time, another node may publish
-                async with self._fsyncs:
-                    answer = await self._coordinator.require(
-                        request, self._core.patience.read_timeout_s
-                    )
-                if not answer.timed_out:
-                    return
-        except CommandError as error:
-            raise FsError(errno.EIO, str(error)) from None
 
     async def before_change(self, attr: Attr) -> None:
         if self._store_opens is not None:

@@ -37,6 +37,7 @@ from mount.node.others.store_opens import StoreOpens
 from mount.node.resources import Resources
 from mount.node.start_prefetch import StartPrefetch
 from mount.node.store import read_owner
+from mount.node.sync_waits import SyncWaits
 from mount.node.uploads import Uploads
 from mount.protocol.errors import Unsupported
 from replicator.saves.keeper import Keeper
@@ -193,6 +194,7 @@ class Node:
         core, uploads, fault = self.core, self.uploads, self.core.resources.fault
         catalog: Catalog | None = self.bucket if self.cluster is None else self.cluster.catalog
         durability = None if uploads is None else uploads.durability
+        syncs = SyncWaits(core, uploads, self.cluster, self.coordinator, self.keeping)
         return Vfs(
             core.index,
             LocalCatalog(core.index, fault) if catalog is None else catalog,
@@ -205,6 +207,7 @@ class Node:
             None if self.cache is None else self.copies,
             None if uploads is None else uploads.key_checks,
             None if self.cluster is None else self.cluster.names.fences,
+            None if uploads is None and self.cluster is None else syncs,
         )
 
     # the parts that a command needs

@@ -118,7 +118,8 @@ class Uploads:
     def _is_urgent(self) -> bool:
         """Returns whether the job may be waiting for uploads."""
         schedule = self.schedule
-        may_fsync_wait = any(numbered.rule.fsync != "local" for numbered in schedule.policy.rules)
+        has_rule = any(numbered.rule.fsync == "durable" for numbered in schedule.policy.rules)
+        may_fsync_wait = has_rule or bool(self.publisher.synced)
         return may_fsync_wait or schedule.draining or schedule.has_memory_pressure
 
     def find_unrecorded(self) -> None:

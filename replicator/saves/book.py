@@ -20,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 import trio
 
+from fs.checkpoints.declared_series import MAX_SERIES, describe
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.names import ASIDE, Group, has_temporary, is_best, is_staged, recognise
@@ -45,6 +46,7 @@ from fs.checkpoints.succession import Succession
 from fs.metadata import sidecars
 from fs.metadata.paths import directory_of
 from fs.policy.grouping import Grouping
+from fs.policy.rules import is_commit
 from fs.storage.base import HIDDEN
 from fs.storage.manifests import Manifest
 from fs.threads import Signal
@@ -653,6 +655,22 @@ class SeriesBook:
         first.record = replace(first.record, homes=tuple(homes))
         first.wake(has_changed=True)
         second.wake(has_changed=True)
+
+    def note_declared(self, series: KeptSeries, *, is_forgotten: bool) -> None:
+        """A review has ended. The notes say whether the fsyncs of the next save must wait."""
+        record, declared, described = series.record, self.notes.declared, None
+        safe = record.ram.safe or record.store.safe
+        if safe is not None and not is_forgotten:
+            keys = [one.key for one in (*safe.files, *record.companions.get(safe.saved_ns, ()))]
+            commit = self.grouping.policy.commit_for(keys)
+            described = describe(record, [key for key in keys if commit and is_commit(commit, key)])
+        if described is None:
+            declared.pop(record.name, None)
+        elif record.name in declared or len(declared) < MAX_SERIES:
+            declared[record.name] = described
+        elif any(save.listing.writing for save in series.history.saves[-1:]):
+            del declared[next(iter(declared))]
+            declared[record.name] = described
 
     def learn_from_manifest(self, manifest: Manifest) -> None:
         """A manifest has the lessons of an earlier mount."""

@@ -185,6 +185,7 @@ class Keeper:
                     await self._recover_after_deaths(series)
                 await self._reviewer.review(series)
                 self._expiry.end_warnings(series.record.name)
+                self.book.note_declared(series, is_forgotten=self._is_forgettable(series))
                 await self._save_notes()
                 if self._is_forgettable(series):
                     await self.site.save(series_id(series.record.name), None)

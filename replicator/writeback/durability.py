@@ -15,7 +15,9 @@ import trio
 
 from fs.errors import FsError
 from fs.policy.explain import Explanation, explain
+from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction, UploadDecision
+from fs.storage.base import lacks_space
 from fs.storage.retry import UploadProblem
 from fs.threads import SLICE_S, in_slices
 from fs.types import Attr
@@ -207,37 +209,62 @@ class Durable:
         self.publisher.reconsider()
 
     async def until_durable(self, ino: int) -> None:
-        """Returns when the object store has the current version of a file, or the file is deleted.
+        """Returns when the object store has the current version of a file under its names, or the file is deleted.
 
-        Raises FsError EIO if the store has refused the upload for `refused_s`. Nothing is lost, and it is tried again.
+        Raises FsError if the store has refused the upload, or was full, for `refused_s`. The upload is tried again.
         """
         attr = self.transfer.index.attr(ino)
         version = attr.version if attr is not None else 0
-        if not self._is_uploaded_or_deleted(ino, version):
-            self.publisher.retry_now()
-        while not self._is_uploaded_or_deleted(ino, version):
-            keys = self.transfer.paths.keys(ino)
-            if not all(found.forced for found in self.differences.of(ino)) or not keys:
-                for key in keys:
-                    await self.persist(key)
-            self._raise_refused(set(keys))
-            with trio.move_on_after(POLL_S):
-                await self.publisher.wait_until(lambda: self._is_uploaded_or_deleted(ino, version))
+        if self._is_uploaded_or_deleted(ino, version):
+            return
+        self.publisher.retry_now()
+        with self.publisher.syncing(ino):
+            while not self._is_uploaded_or_deleted(ino, version):
+                await self.differences.update()
+                own = (
+                    found for found in self.differences.of(ino) if found.new and not found.forced
+                )
+                if keys := [found.key for found in own]:
+                    await self.publisher.force(keys)
+                if self._names_skipped_files(ino):
+                    return
+                self._raise_refused(set(self.transfer.paths.keys(ino)))
+                with trio.move_on_after(POLL_S):
+                    await self.publisher.wait_until(
+                        lambda: self._is_uploaded_or_deleted(ino, version)
+                    )
+
+    def _names_skipped_files(self, ino: int) -> bool:
+        """Returns whether a file is a pointer that stays out of the store, because a rule keeps its checkpoint out."""
+        schedule = self.publisher.schedule
+        named = (key for pointer in self.differences.of(ino) for key in pointer.new_names)
+        rules = (schedule.place(key)[0] for key in named if self.differences.count(key))
+        is_kept_out = any(rule.persist.mode is not PersistMode.ALWAYS for rule in rules)
+        return is_kept_out and not schedule.waits_for_durable(ino)
 
     def _is_uploaded_or_deleted(self, ino: int, version: int) -> bool:
         attr = self.transfer.index.attr(ino)
         if attr is None or not attr.nlink:
             return True
-        return any(found.version >= version for found in self.transfer.objects.of(ino))
+        if not stat.S_ISREG(attr.mode):  # a directory of another program may have no object
+            return self.differences.is_examined(ino) and not self.differences.of(ino)
+        stored = {one.key for one in self.transfer.objects.of(ino) if one.version >= version}
+        return bool(stored) and stored.issuperset(self.transfer.paths.keys(ino))
 
     def _raise_refused(self, keys: set[str]) -> None:
         since_ns = time.time_ns() - int(self.refused_s * 1e9)
         for problem in self.troubles():
             if problem.since_ns > since_ns:
                 continue
-            if problem.permanent and problem.key in keys:
-                log.error("fsync fails with EIO: %s: %s", problem.key, problem.reason)
-                raise FsError(errno.EIO, f"{problem.key}: {problem.reason}")
+            # A round that waits for room holds up all its files.
+            is_full, is_own = lacks_space(problem.reason), problem.key.rstrip("/") in keys
+            if (is_own and problem.permanent) or (is_full and (is_own or not problem.permanent)):
+                code, text = (
+                    errno.ENOSPC if is_full else errno.EIO,
+                    f"{problem.key}: {problem.reason}",
+                )
+                log.error("fsync fails with %s: %s", errno.errorcode[code], text)
+                raise FsError(code, text)
 
 
 def _is_below(key: str, prefix: str) -> bool:

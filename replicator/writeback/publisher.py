@@ -5,12 +5,13 @@ Invariants:
   and so is everything at the top, unless they are joined (replicator.writeback.cutting.scopes).
 - A cut is published as a whole, even if the files change meanwhile. After an error or a crash, the next round starts
   from a new one.
-- A file that a user or fsync(2) waits for does not wait for a round, if no pointer can name it. Nor does a log in a
-  directory store.
+- A file that a user or a rule with `fsync` waits for does not wait for a round, if no pointer can name it. Nor does a
+  log in a directory store, or a synced output. Any other synced file must not pass the files before it.
 """
 
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import NamedTuple
@@ -65,6 +66,7 @@ SETTLE_S = 0.02  # changes that come together are published together
 REVIEW_S = 1.0  # rules depend on the time
 REVIEWS_PER_S = 2000  # differences that wait, and are planned again
 URGENT_UPLOADS = 4
+MISSED_ROUNDS = 3  # then a synced file goes alone; the first rounds may only prepare a cut
 BUSY_S = 0.5  # a round that takes longer lets some deletions pass it
 EARLY = "/deletions"  # in place of a unit
 LOG_PATIENCE_S = 10.0  # with a round that is busy with a checkpoint
@@ -109,6 +111,8 @@ class Publisher:
         self.remains = Remains(transfer)
         self.unmovable: set[str] = set()  # directories that change file by file
         self.claimed: dict[str, trio.Event] = {}  # keys that are uploaded beside a round
+        self.synced: Counter[int] = Counter()  # the fsyncs that wait for each inode
+        self._missed: Counter[int] = Counter()  # the rounds that have ended meanwhile
         self.sending: dict[tuple[int, int], Sending] = {}  # versions, in a directory store
         self._is_directory = as_directory(transfer.store) is not None
         self._unsure = UnsureKeys(transfer, self.differences, self.writer, self.safe, self.claimed)
@@ -165,6 +169,16 @@ class Publisher:
             for key in checkpoints.values():
                 self.schedule.choose(key, self.transfer.now_ns())
         self.reconsider()
+
+    @contextlib.contextmanager
+    def syncing(self, ino: int) -> Iterator[None]:
+        """Surrounds the wait of an fsync(2) for a file."""
+        self.synced[ino] += 1
+        try:
+            yield
+        finally:
+            self.synced -= Counter([ino])
+            self._missed.pop(ino, None)
 
     def report_progress(self) -> None:
         """Wakes the tasks that wait for uploads."""
@@ -411,9 +425,11 @@ class Publisher:
 
     async def _run_round(self, unit: str) -> None:
         """Runs one round, and the next one at once if this one has changed something."""
-        has_changed = None
+        has_changed, changes_of = None, self.differences.of
+        synced = [ino for ino in self.synced if any(one.unit == unit for one in changes_of(ino))]
         try:
             has_changed = await self._guarded(partial(self._new_round, unit))
+            self._missed.update(self.synced.keys() & synced)
         finally:
             self._rounds.pop(unit, None)
             if unit not in self.differences.units:
@@ -479,6 +495,8 @@ class Publisher:
                 continue
             if found.new_names or found.old_names or self.transfer.caller.refusal(key):
                 continue
+            if self._needs_round(found):
+                continue
             if found.old is None:
                 may_upload = not self.transfer.is_path_taken(key)
             else:
@@ -489,6 +507,18 @@ class Publisher:
             if may_upload:
                 self.claimed[key] = trio.Event()
                 nursery.start_soon(self._upload_now, found)
+
+    def _needs_round(self, found: Difference) -> bool:
+        """Returns whether a synced file may rely on earlier ones, as state.json does on model.pt."""
+        ino = found.new.attr.ino if found.new else 0
+        if not (found.is_synced or ino in self.synced) or self.schedule.waits_for_durable(ino):
+            return False
+        if self._missed[ino] >= MISSED_ROUNDS:
+            return False  # it waits for an open file, which the job may close only after this call
+        if found.new and self.transfer.objects.copy_of(found.new.attr):
+            return True  # only a round renames
+        outputs, is_output = self.outputs, found.is_output or self.cuts.is_outside(found.key)
+        return not is_output or outputs.would_pass_synced(found) or outputs.would_pass_unseen(found)
 
     def _delayed_outputs(self) -> Iterator[str]:
         """Yields the outputs that are due, but wait for a long round or have no place in one."""

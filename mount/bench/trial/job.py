@@ -12,6 +12,7 @@ from typing import Any
 from fs.errors import CkptfsError
 from fs.syscalls import memfd_create
 from mount.bench.trial.crew import Crew
+from mount.bench.trial.shard import MARKER
 from mount.lifecycle import MountBusy
 from mount.run.node import places, unmounting
 from mount.run.node.kill_daemons import halt
@@ -34,7 +35,7 @@ class BenchJob:
             if path != self._run.path:
                 with contextlib.suppress(CkptfsError, OSError):
                     _erase(RunDir(path.name, path.parent))
-        options = ["--over", str(directory), "--name", self._run.name]
+        options = ["--over", str(directory), "--name", self._run.name, "--commit", MARKER]
         options += ["--nodes", "1"] * crew.place.is_one_node
         rank = isolated.command("mount.bench.trial.rank", str(crew.place.rank), str(shard_bytes))
         self._output_fd = memfd_create("output")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fs.errors import CkptfsError
-from mount.bench.trial.shard import BenchShard, drop_page_cache
+from mount.bench.trial.shard import MARKER, BenchShard, drop_page_cache
 from mount.protocol.calls import ask_about, ask_worker
 from mount.protocol.requests import EvictRequest, StatusRequest, WaitRequest
 from mount.system import preload, run_dir
@@ -59,6 +59,7 @@ def main() -> None:
         "describe": lambda _: _describe(directory),
         "save": shard.save,
         "sync": shard.sync,
+        "commit": lambda step: shard.path(step).with_name(MARKER).write_text(f"{step}\n"),
         "load": shard.load,
         "is_stored": lambda step: _is_stored(directory, shard.path(step).parent),
         "is_idle": lambda _: _is_stored(directory, directory),

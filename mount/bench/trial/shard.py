@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+MARKER = "done"  # declares each save, as .metadata does for DCP
 TENSOR_BYTES, STAMP_EVERY_BYTES = 32 << 20, 1 << 20
 _STAMP = struct.Struct("=QQ")  # step, offset
 

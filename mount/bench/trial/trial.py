@@ -192,6 +192,8 @@ class Trial:
         began_s = time.monotonic()
         times = {SAVE: self._slowest(job.ask("save", step))}
         times[SYNCED_SAVE] = times[SAVE] + self._slowest(job.ask("sync", step))
+        if self._is_first:
+            job.ask("commit", step)
         self._await_upload(job, "is_stored", step)
         times[STORED] = time.monotonic() - began_s
         if self._is_first and step:

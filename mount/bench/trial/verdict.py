@@ -68,7 +68,7 @@ def judge(
         return TrialVerdict("yes", f"worth it here: {_gain_text(save, start_s)}{caveat}")
     if _pays(synced):
         # the page cache takes a save as fast as ckptfs does
-        text = "if your job calls fsync (torch.distributed.checkpoint does, torch.save does not)"
+        text = "if your job calls fsync in declared saves (torch.distributed.checkpoint does, torch.save does not)"
         return TrialVerdict(
             "with_fsync", f"worth it here {text}: {_gain_text(synced, start_s)}{caveat}"
         )

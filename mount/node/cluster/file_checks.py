@@ -30,7 +30,6 @@ class FileChecks:
         self._paths = core.paths
         self._timeout_s = core.settings.read_timeout_s
         self._patience_s = core.patience.read_timeout_s
-        self._rules = replicas.rules
         self._locations = replicas.locations
         self._holders = replicas.holders
         self._lost_files = replicas.lost_files
@@ -59,22 +58,17 @@ class FileChecks:
             with contextlib.suppress(OSError):  # its own close reports that
                 await self._vfs.finish_unseen_sync(ino)
             await self._order.wait_copied(ino)
-        new_key = self._paths.key(*destination) if destination else None
-        await self._order.before_change(changed, uid, new_key or "")
         if self._vfs.open_files.writer_flags(changed) & os.O_DSYNC:  # this may be its close
             await self._vfs.finish_unseen_sync(changed)
-            await self._order.wait_fsync(changed)
+            await self._order.wait_copied(changed)
         if destination:
             await self._order.before_rename(changed)
 
-    async def wait_fsync(self, ino: int) -> None:
+    async def wait_replicated(self, ino: int) -> None:
         """Waits for the replicas of a file in fsync(2). Raises FsError EIO if there is no progress.
 
         Copies of other files are progress only on a node that has this file in its queue.
         """
-        if not self._rules.fsync_waits(ino):
-            await self._order.wait_fsync(ino)
-            return
         timeout_s = self._timeout_s
         before, since_s = None, trio.current_time()
         counters: dict[str, int] = {}

@@ -164,7 +164,7 @@ class ClusterReplicas:
 
         def is_urgent() -> bool:
             rules, members = core.resources.policy.rules, membership.members.values()
-            return any(numbered.rule.fsync != "local" for numbered in rules) or any(
+            return any(one.rule.fsync in ("replicated", "durable") for one in rules) or any(
                 member.draining or member.leaving or member.has_memory_pressure
                 for member in members
             )
@@ -220,7 +220,7 @@ class ClusterReplicas:
             locations,
             cache.manager,
             share=settings.reserve_share(),
-            is_promised=self.rules.fsync_waits,
+            is_promised=lambda ino: self.rules.fsync_waits(ino) or self.sync_order.is_promised(ino),
         )
         self.holder = Holder(
             metadata, core.own_files, locations, peers, self.space, settings.full_wait_s

@@ -5,15 +5,16 @@ Names are in etcd at once, so they survive this node. Therefore fsync waits unti
 nodes.
 
 Invariants:
-- The fsync of a fresh part of a save does not wait: the keeper undoes a save that loses a part. If that file stays
-  open, or may be no save (replicator.replicas.fallback.results), the next change on this node waits for it.
-- With passthrough, O_SYNC and msync send no request. The next change on this node waits for such files too. Other
-  nodes cannot, so a warning names them.
+- If no holder takes the bytes, fsync waits for the store too, or fails. It never succeeds without a copy.
+- With passthrough, O_SYNC and msync send no request. The next change on this node waits for such files, if a holder
+  takes them. Other nodes cannot, so a warning names them.
 """
 
 import errno
+import logging
+import math
 import os
-from functools import partial
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -21,20 +22,19 @@ from fs.checkpoints.kinds import LOG, UNSURE, kind_of
 from fs.checkpoints.names import is_part_of_save
 from fs.errors import FsError
 from fs.metadata.paths import ObjectKeys
-from fs.metadata.usage import FileUse, usage_of
+from fs.metadata.usage import FileUse, usage_in, usage_of
 from fs.policy.grouping import Grouping
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.origins import Origin
 from replicator.cluster.names.previous_logs import goes_on
-from replicator.cluster.names.records import Record
 from replicator.cluster.names.versions import age_s
 from replicator.cluster.transport.lateness import LATE_S
-from replicator.replicas.fallback.results import QUICK_COPY_BYTES, SyncedResults
+from replicator.cluster.transport.peer_client import PAUSE_S
 from replicator.replicas.fallback.sync_requests import SyncRequests
 from replicator.replicas.locations import ReplicaLocations
 
+log = logging.getLogger("ckptfs.copies")
+
 MAX_SEARCHED_BYTES = 64 << 20  # of a mapping with passthrough: each change hashes all of it
-CLOSE_S = 0.05  # the time that a save has between its fsync and its close
 
 
 class SyncOrder:
@@ -54,26 +54,71 @@ class SyncOrder:
         self._locations = locations
         self._requests = requests
         self._grouping = grouping
-        self._fresh: dict[int, int] = {}  # open files whose fsync has not waited, with its version
+        self._had_other_node = False
         self._told: set[int] = set()  # open files that have had an fsync, or a warning
-        self._results = SyncedResults(metadata.inodes, self._is_save_name, requests.has_waited)
 
-    async def wait_fsync(self, ino: int) -> None:
-        """Waits until other nodes have the version of a file, unless it is a fresh part of a save."""
+    async def wait_fsync(
+        self, ino: int, upload: Callable[[], Awaitable[None]] | None, timeout_s: float
+    ) -> None:
+        """Waits until another node or the store has the version of a file. Raises FsError.
+
+        *upload* waits for the store, if the file may go there. Otherwise an obstacle may last for *timeout_s*.
+        """
         if self._open_files.has_writers(ino):
             self._told.add(ino)
         if (record := self._requests.only_here(ino)) is None:
             if version := self._requests.overtaken_version(ino):
                 await self._require_kept(ino, version)
             return
-        if not self._is_fresh_part(ino, record):
-            await self._requests.wait(ino, record.version)
-            self._fresh.pop(ino, None)
-            await self._require_kept(ino, record.version)
-            return
-        if self._open_files.has_writers(ino):
-            self._fresh[ino] = record.version
-        self._results.note_fsync(ino)
+        if self._is_first_node():
+            return  # as a single mount: it has waited for the store, if it has one
+        if await self._requests.wait(ino, record.version):
+            await self._outlast_obstacle(ino, record.version, upload, timeout_s)
+        await self._require_kept(ino, record.version)
+
+    def _is_first_node(self) -> bool:
+        """Returns whether this node is alone, and has been so at each of its changes."""
+        count = len(self._locations.arenas())
+        self._had_other_node |= count > 1
+        return count == 1 and not self._had_other_node
+
+    async def _outlast_obstacle(
+        self, ino: int, version: int, upload: Callable[[], Awaitable[None]] | None, timeout_s: float
+    ) -> None:
+        deadline_s, failure = math.inf if upload else trio.current_time() + timeout_s, ""
+
+        async def wait_for_store(upload: Callable[[], Awaitable[None]]) -> None:
+            nonlocal deadline_s
+            try:
+                await upload()
+                nursery.cancel_scope.cancel()
+            except FsError:  # the store has refused it for long enough
+                deadline_s = trio.current_time()
+
+        async with trio.open_nursery() as nursery:
+            if upload is not None:
+                nursery.start_soon(wait_for_store, upload)
+            while obstacle := await self._requests.wait(ino, version):
+                if trio.current_time() >= deadline_s:
+                    failure = obstacle
+                    break
+                if upload is None:
+                    self._requests.warn(ino, f"its fsync waits, because {obstacle}")
+                await trio.sleep(PAUSE_S)
+            nursery.cancel_scope.cancel()
+        if failure:
+            path = next(iter(self._paths.current_keys(ino)), f"inode {ino}")
+            log.error("fsync of %s failed with EIO: %s", path, failure)
+            raise FsError(errno.EIO, f"fsync: {failure}")
+
+    def is_promised(self, ino: int) -> bool:
+        """Returns whether an fsync on another node may have waited for the replica on this one."""
+        if (record := self._locations.record(ino)) is None:
+            return False
+        if self._inodes.previous_logs.is_synced(record.ino):
+            return True
+        is_synced = FileUse.SYNCED in usage_in(record.xattrs)  # that outlasts this worker
+        return is_synced and not any(map(is_part_of_save, self._paths.current_keys(ino)))
 
     async def _require_kept(self, ino: int, version: int) -> None:
         """Raises FsError if the others may have gone back behind a version. That also ends the wait of an fsync."""
@@ -88,26 +133,6 @@ class SyncOrder:
         if now.stands_in_for(version) or await ask(self._locations.was_dead_since, version):
             raise FsError(errno.EIO, "this node has counted as dead before the file had a copy")
 
-    def _is_fresh_part(self, ino: int, record: Record) -> bool:
-        if record.is_log or self._open_files.writer_flags(ino) & os.O_APPEND:
-            return False
-        if FileUse.OUTPUT in usage_of(self._inodes.index, ino):
-            return False
-        if self._inodes.changes.is_synchronous(ino):
-            return False
-        if not goes_on(record):  # __0_0.distcp, but also the first frames of traj.xtc
-            return record.size > QUICK_COPY_BYTES or self._is_named_like_a_save(ino)
-        if (
-            ino in self._fresh
-            or self._requests.has_waited(ino)
-            or not self._is_named_like_a_save(ino)
-        ):
-            return False
-        # A forked child has closed model.pt halfway, or the job has opened it again only to sync it.
-        attr = self._inodes.index.attr(ino)
-        is_same = attr is not None and self._inodes.kept.is_unchanged_since(attr.version - 1, attr)
-        return is_same or Origin.EDITED not in record.origin
-
     def _is_named_like_a_save(self, ino: int) -> bool:
         return any(map(self._is_save_name, self._paths.current_keys(ino)))
 
@@ -115,12 +140,16 @@ class SyncOrder:
         return kind_of(key, in_save=self._grouping.place(key)[1] is not None) not in (LOG, UNSURE)
 
     async def wait_copied(self, ino: int) -> None:
-        if (record := self._requests.only_here(ino)) is not None:
-            await self._requests.wait(ino, record.version)
+        """Waits for the copy of a file that may have been synced unseen. It gives up with a warning."""
+        record = self._requests.only_here(ino) if len(self._locations.arenas()) > 1 else None
+        if record is not None and (obstacle := await self._requests.wait(ino, record.version)):
+            self._requests.warn(ino, obstacle)
 
     def synced_unseen(self, changed: int, uid: int) -> list[int]:
         """Returns the open files whose programs may have synced them before a change, without a request."""
         open_files, files = self._open_files, []
+        if self._is_first_node():
+            return []
         for ino in open_files.writing_inodes():
             is_synchronous = open_files.writer_flags(ino) & os.O_DSYNC
             if not (is_synchronous or self._is_hidden_array(ino)):
@@ -142,7 +171,7 @@ class SyncOrder:
         open_files, attr = self._open_files, self._inodes.index.attr(ino)
         if attr is None or ino in self._told or self._inodes.changes.sees_writes(ino):
             return
-        if self._inodes.changes.is_synchronous(ino):
+        if open_files.writer_flags(ino) & os.O_DSYNC:
             cause = "passthrough hides O_SYNC, because the file was open before; call fsync too"
         else:
             is_stored_to = open_files.stamp(ino) == (
@@ -202,23 +231,6 @@ class SyncOrder:
                 saves.add(key.rpartition("/")[0])
         return saves
 
-    async def before_change(self, changed: int, uid: int, new_key: str) -> None:
-        """Waits for the files whose fsync has not. *changed*: the file that gets a version, or the name *new_key*."""
-        for ino in self._results.due(changed, new_key):
-            if ino == changed or self._precedes(ino, changed, uid):
-                await self.wait_copied(ino)
-                self._results.note_copied(ino, new_key if ino == changed else "")
-        for ino, version in list(self._fresh.items()):
-            if not self._precedes(ino, changed, uid):
-                continue
-            with trio.move_on_after(CLOSE_S):
-                while ino in self._fresh:
-                    await self._requests.changed.next.wait()
-            if ino in self._fresh and self._open_files.has_writers(ino):
-                await self._requests.wait(ino, version, partial(self._fresh.__contains__, ino))
-            if self._fresh.get(ino) == version:
-                del self._fresh[ino]
-
     async def before_rename(self, ino: int) -> None:
         """Waits for the rest of a synced file. Under its new name, it could not go back to the synced part."""
         if (
@@ -226,10 +238,8 @@ class SyncOrder:
             and (record := self._requests.only_here(ino)) is not None
             and goes_on(record)
         ):
-            await self._requests.wait(ino, record.version)
+            await self.wait_copied(ino)
 
     def note_written(self, ino: int) -> None:
         """Notes that the last writer of a file is done."""
         self._told.discard(ino)
-        if self._fresh.pop(ino, None) is not None:
-            self._requests.changed.send()

@@ -1,7 +1,7 @@
 """Asks the holders of a file for a copy of its synced bytes (replicas.fallback.synced_copies), and waits for that.
 
-Invariant: no call fails, and none waits for a holder that is full, or has failed for CALL_S. A warning then names the
-file, and the copy goes on in the background.
+Invariant: a version is settled only when another node or the store has it, or it is gone. If the holders are full, or
+have failed for CALL_S, the wait returns that obstacle.
 """
 
 import contextlib
@@ -33,6 +33,9 @@ FAILING_S = 3 * CALL_S  # after the last failed request
 CALLS_AT_ONCE = 16  # their threads wait for nodes that need threads too
 
 
+_Answers = dict[str, Progress | None]  # by node; None: it has failed
+
+
 @dataclass(eq=False)
 class _Synced:
     """A file whose version *wanted* is to be copied. No call waits for the version *settled* or an earlier one."""
@@ -40,6 +43,7 @@ class _Synced:
     wanted: int = 0
     settled: int = 0
     is_copying: bool = False
+    obstacle: str = ""  # of its last attempt, with the remedy
     pieces: Pieces | None = None
 
 
@@ -85,33 +89,27 @@ class SyncRequests:
             return None
         if self._inodes.changes.is_emptied(ino):
             return None  # the job is replacing these bytes
-        arenas = self._locations.arenas()  # empty for a moment if etcd has revoked all leases
-        if len(arenas) < 2 and (self._me.arena in arenas or len(record.holders) < 2):
-            return None  # the status says that the cluster is too small
         is_safe = self._locations.is_uploaded(ino, record.version)
         return None if is_safe or not self._locations.replicas_of(ino) else record
 
-    async def wait(
-        self, ino: int, version: int, is_needed: Callable[[], bool] = lambda: True
-    ) -> None:
-        """Waits until the holders have a version. Send `changed` when the answer of *is_needed* changes."""
+    async def wait(self, ino: int, version: int) -> str:
+        """Waits until the holders or the store have a version. Returns "", or why no holder takes it now."""
         file = self._files.setdefault(ino, _Synced())
         self._files.move_to_end(ino)
         if len(self._files) > MAX_SYNCED and not next(iter(self._files.values())).is_copying:
             self._inodes.changes.forget_written(self._files.popitem(last=False)[0])
         file.wanted = max(file.wanted, version)
         if file.settled < version and not file.is_copying:
-            file.is_copying = True
+            file.is_copying, file.obstacle = True, ""
             self._start_soon(self._copy, ino, file)
-        while file.settled < version and is_needed():
-            record = self.only_here(ino)
-            holders = self._holders(record) if record else []
+        while file.settled < version and (record := self.only_here(ino)) is not None:
+            holders = self._holders(record)
             if holders and all(map(self._is_failing, holders)):
-                self.warn(
-                    ino, f"node {holders[0]} does not copy it; check that node and the network"
-                )
-                return
+                return f"node {holders[0]} does not copy it; check that node and the network"
+            if not file.is_copying:
+                return file.obstacle or "its copy was interrupted"
             await self.changed.next.wait()
+        return ""
 
     # copies
 
@@ -131,35 +129,36 @@ class SyncRequests:
         try:
             while file.settled < file.wanted and (record := self.only_here(ino)) is not None:
                 has_lost_holders = len(record.holders) > 1 and not self._holders(record)
-                if has_lost_holders and trio.current_time() < asked_s + CALL_S:
+                may_get_others = has_lost_holders and len(self._locations.arenas()) != 1
+                if may_get_others and trio.current_time() < asked_s + CALL_S:
                     await trio.sleep(POLL_S)  # replicator.replicas.holders names others
                     continue
-                wanted, failures = file.wanted, await self._copy_once(ino, file, record)
+                wanted, answers = file.wanted, await self._copy_once(ino, file, record)
+                failures = [node for node, progress in answers.items() if progress is None]
                 asked_s = trio.current_time()
-                if not failures:
-                    file.settled, answered_s = max(wanted, record.version), trio.current_time()
-                elif trio.current_time() >= answered_s + CALL_S:
-                    self._failing |= dict.fromkeys(failures, trio.current_time() + FAILING_S)
-                    if len(failures) < len(self._holders(record)):
-                        file.settled = wanted  # another holder has it
+                if is_late := bool(failures) and asked_s >= answered_s + CALL_S:
+                    self._failing |= dict.fromkeys(failures, asked_s + FAILING_S)
+                if Progress.DONE in answers.values() and (is_late or not failures):
+                    file.settled, answered_s = max(wanted, record.version), asked_s
+                elif not failures:
+                    file.obstacle = "no other node has room for a copy; add a node, or memory"
+                    return
                 self.changed.send()
-                if failures and file.settled < file.wanted:
+                if file.settled < wanted:
                     await trio.sleep(PAUSE_S if all(map(self._is_failing, failures)) else POLL_S)
+            file.settled = max(file.settled, file.wanted)
         except OSError as error:
-            if self.only_here(ino) is not None:
-                self.warn(ino, f"it cannot be read ({error}); check the disk")
+            file.obstacle = f"it cannot be read ({error}); check the disk"
         except Exception:
             log.exception("cannot copy the synced bytes of inode %d", ino)
         finally:
-            file.settled, file.is_copying = max(file.settled, file.wanted), False
+            file.is_copying = False
             self.changed.send()
 
-    async def _copy_once(self, ino: int, file: _Synced, record: Record) -> list[str]:
-        """Asks each holder for a copy. Returns those that have failed. Raises OSError."""
-        holders = self._holders(record)
-        if not holders:
-            self.warn(ino, "no other node takes a copy; give the nodes more memory")
-            return []
+    async def _copy_once(self, ino: int, file: _Synced, record: Record) -> _Answers:
+        """Asks each holder for a copy. Raises OSError."""
+        if not (holders := self._holders(record)):
+            return {}
         known, file.pieces = file.pieces, None
         # A file that was written once usually has its replica, and needs no patch.
         if record.size > WHOLE_BYTES and (goes_on(record) or self._open_files.has_writers(ino)):
@@ -171,7 +170,7 @@ class SyncRequests:
                 size = record.size if record.is_log else os.fstat(fd).st_size
                 file.pieces = await run_in_thread(hash_pieces, fd, size, known, written or ())
 
-        async def ask(node: str, failures: list[str]) -> None:
+        async def ask(node: str, answers: _Answers) -> None:
             request = CopySynced(self._me.name, record.ino, record.version)
             progress = Progress.COPYING
             try:
@@ -180,24 +179,24 @@ class SyncRequests:
                         self._peers.ask, node, request, Progress,
                         abandon_on_cancel=True, limiter=self._limiter,
                     )  # fmt: skip
+                    self.changed.send()  # the store may have been faster
             except StoreError as error:
                 log.debug("node %s does not copy the synced inode %d: %s", node, ino, error)
-                failures.append(node)
+                answers[node] = None
                 if self._is_failing(node):
                     self._failing[node] = trio.current_time() + FAILING_S
                 return
             self._failing.pop(node, None)
-            if progress is Progress.FULL:
-                self.warn(ino, f"node {node} has no room for a copy; give the nodes more memory")
+            answers[node] = progress
 
-        failures: list[str] = []
+        answers: _Answers = {}
         async with trio.open_nursery() as nursery:
             for node in holders:
                 if not self._is_failing(node) or all(map(self._is_failing, holders)):
-                    nursery.start_soon(ask, node, failures)
+                    nursery.start_soon(ask, node, answers)
                 elif not self._limiter.borrowed_tokens:  # it may answer again
-                    self._start_soon(ask, node, [])
-        return failures
+                    self._start_soon(ask, node, {})
+        return answers
 
     async def answer(self, request: PiecesRequest) -> Pieces:
         """Returns the checksums of a file whose holders are being asked for a copy. Raises Refused."""

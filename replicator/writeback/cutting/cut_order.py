@@ -116,7 +116,9 @@ class CutOrder:
             one.key for one in changes.values() if any(map(partial.overlaps, one.new_names))
         ]
         staying = {*held, *pointers}
-        needed = set[str]()
+        # A checkpoint stays as a whole, so an fsync of one of its files would never return.
+        forced = self._schedule.differences.forced
+        needed = {one.group for one in files if one.is_synced and one.key in forced}
         while more := await run_in_thread(
             needed_checkpoints, changes.values(), changing - needed, staying
         ):

@@ -124,7 +124,7 @@ class Cuts:
             del self._units[next(iter(self._units))]
         return unit
 
-    def _is_outside(self, key: str) -> bool:
+    def is_outside(self, key: str) -> bool:
         is_database = Suffix.DATABASE.fits(key) or database_of(os.fsencode(key)) is not None
         if key.startswith(SPARE) or is_database or kind_of(key) is LOG or is_aside(key):
             return True
@@ -134,7 +134,7 @@ class Cuts:
 
     def note(self, key: str, written: Attr | None) -> None:
         """Notes a change of a name. *written*: its file, if that has new contents."""
-        if not self._book.is_open or self._is_outside(key):
+        if not self._book.is_open or self.is_outside(key):
             return
         if written is not None and self._transfer.open_files.is_unfinished(written.ino):
             return
@@ -271,7 +271,7 @@ class Cuts:
         inside = (
             found
             for found in reversed(changes.values())
-            if not (found.is_output or self._is_outside(found.key))
+            if not (found.is_output or self.is_outside(found.key))
         )
         if not (pending := list(itertools.islice(inside, SAMPLES))):
             return None
@@ -284,7 +284,10 @@ class Cuts:
         return self._must_force(name) or bool(self._awaited(name)) or self._schedule.draining
 
     def _must_force(self, name: str) -> bool:
-        forced = map(self._differences.unit_of, self._differences.forced)
+        troubles = self._transfer.caller.troubles  # a refused file would force all later cuts
+        refused = {key for key, problem in troubles.items() if problem.permanent}
+        wanted = self._differences.forced - refused
+        forced = map(self._differences.unit_of, wanted)
         return self._lacks_memory() or name in forced
 
     def _lacks_memory(self) -> bool:
@@ -297,7 +300,7 @@ class Cuts:
     def _holds_up(self, name: str, unit: _Unit, writer: OpenWriter) -> bool:
         """Returns whether an open file may be a part of a running save."""
         key, open_ns = writer.key, self._transfer.now_ns() - writer.since_ns
-        if self._is_outside(key) or self._differences.unit_of(key) != name:
+        if self.is_outside(key) or self._differences.unit_of(key) != name:
             return False
         use = use_at(self._transfer, key)
         if (kind := kind_of(key, use=use, in_save=bool(self._book.group_of(key)))) is OUTPUT:

@@ -28,7 +28,7 @@ from replicator.writeback.manifests.store_side import SafeStore
 from replicator.writeback.planning.deletions import EarlyDeletions
 from replicator.writeback.planning.differences import Difference
 from replicator.writeback.planning.displacement import wait_for_displaced
-from replicator.writeback.planning.plan import PathSet
+from replicator.writeback.planning.plan import PathSet, former_names
 from replicator.writeback.planning.scheduler import Schedule
 from replicator.writeback.transfer.unsure_keys import UnsureKeys
 
@@ -159,6 +159,8 @@ class Cutter:
         changes |= self._order.hidden_by_targets(before, changes, is_forced=choice.is_forced)
         self._order.note_beside(before, self.claimed)
         displacing = wait_for_displaced(self.differences, self.transfer.objects, changes)
+        for found in former_names(filter(None, map(changes.get, self.claimed)), changes):
+            del changes[found.key]
         left_out = PathSet([key for key in (*self.claimed, *displacing) if changes.pop(key, None)])
         keys = withheld.keys() - changes.keys() - {*self.claimed}  # a target may have such a name
         changes |= {key: withheld[key] for key in keys}

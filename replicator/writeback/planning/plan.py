@@ -27,6 +27,8 @@ SORTED_AT_ONCE = 1000
 _OPEN_TO_ALL = 0o055
 _Order = tuple[int, bool, int, int, str]
 
+_RENAMED = UploadDecision(UploadAction.HOLD, "its file is not uploaded under its new name yet")
+
 
 class Plan(NamedTuple):
     """The steps of a round: delete *first*, create *uploads*, delete *last*. *stays*: why other keys do not change."""
@@ -136,11 +138,27 @@ def _has_no_bytes(found: Difference) -> bool:
     return found.old is not None and (found.key.endswith("/") or found.old.size == found.size == 0)
 
 
+def former_names(
+    files: Iterable[Difference], changes: Mapping[str, Difference]
+) -> list[Difference]:
+    """Returns the deletions that would remove the stored bytes of synced *files* before these have their new names."""
+    inos = {found.new.attr.ino for found in files if found.new and found.is_synced}
+    deletions = (found for found in changes.values() if found.new is None) if inos else ()
+    return [found for found in deletions if found.old and found.old.ino in inos]
+
+
 def _find_staying(
     changes: Mapping[str, Difference], held: Mapping[str, UploadDecision]
 ) -> dict[str, UploadDecision]:
     """Returns the groups that stay, and why."""
     stays = {changes[key].group: decision for key, decision in held.items() if key in changes}
+    waiting = [
+        found
+        for found in (changes.values() if stays else ())
+        if found.group in stays and stays[found.group].action is UploadAction.HOLD
+    ]
+    for found in former_names(waiting, changes):
+        stays.setdefault(found.group, _RENAMED)
     pointers = [found for found in changes.values() if found.old_names or found.new_names]
     while stays and pointers:
         more: dict[str, UploadDecision] = {}

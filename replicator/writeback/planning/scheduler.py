@@ -398,6 +398,17 @@ class Schedule:
         newer = self._series.get(group.series).after(group.name)
         return EvictionClass.KEPT if len(newer) < numbered.rule.keep else EvictionClass.OUTSIDE
 
+    def uploads_synced(self, ino: int) -> bool:
+        """Returns whether fsync(2) may start the upload of a file. A rule that skips or delays it wins."""
+        for key in self._paths.keys(ino):
+            numbered, group = self.place(key)
+            is_delayed = numbered.persist.mode is PersistMode.INTERVAL or (
+                numbered.by_group and group is not None
+            )
+            if numbered.rule.fsync == "durable" or not (is_delayed or self.is_excluded(key, ino)):
+                return True
+        return False
+
     def waits_for_durable(self, ino: int) -> bool:
         """Returns whether fsync(2) of a file waits until it is durable."""
         return any(

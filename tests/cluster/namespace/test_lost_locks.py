@@ -207,7 +207,7 @@ def test_a_job_that_has_lost_its_saves_changes_nothing(nodes):
 @pytest.mark.timed
 @pytest.mark.parametrize("mode", ["delete", only_long("wal")])
 def test_sqlite_commits_nothing_under_a_lost_lock(nodes, mode):
-    one, two = (nodes.add(name) for name in "ab")
+    one, two, _ = (nodes.add(name) for name in "abc")  # a commit needs a second node
 
     def connect(mount):
         return contextlib.closing(

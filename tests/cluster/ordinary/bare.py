@@ -32,7 +32,7 @@ def after_calls(calls, surviving=lambda dirty: dirty, floor=0):
             file.resize(call.offset)
         if call.data:
             file.dirty.append((call.offset, call.data))
-        if call.kind in ("fsync", "msync") or flags & os.O_SYNC:
+        if call.kind in ("fsync", "msync", "arrive") or flags & os.O_SYNC:
             file.write_back()
         if call.kind == "rename":
             names[call.target] = names.pop(call.path)

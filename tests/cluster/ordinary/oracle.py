@@ -2,6 +2,7 @@
 
 - The order: if a change survives, so do all bytes that were synced before it, or later bytes in their place. They have
   the name that their file had then. New, renamed and deleted files are changes too.
+- The promise: all bytes survive whose fsync or move has returned, unless several nodes are lost together.
 - The floor: all bytes survive that were written long before the loss. Exceptions are stores through a mapping, and
   files that may be half of a save, until their sync or close.
 
@@ -104,16 +105,19 @@ class Violation(NamedTuple):
 
 
 class SyncOracle:
-    """Knows the *calls* before a loss. The first *floor* of them were made long before it."""
+    """Knows the *calls* before a loss. The first *floor* of them were made long before it.
 
-    def __init__(self, calls, floor=0):
-        self._calls, self._floor = calls, floor
+    *promised*: the last call that has synced a file, and has returned.
+    """
+
+    def __init__(self, calls, floor=0, promised=0):
+        self._calls, self._floor, self._promised = calls, floor, promised
         self._links = defaultdict(lambda: [_Link(0)])
         self._open = {}
         self.synced_paths = {
             call.path
             for call in calls
-            if call.kind in ("fsync", "msync", "commit") or call.flags & os.O_DSYNC
+            if call.kind in ("fsync", "msync", "commit", "arrive") or call.flags & os.O_DSYNC
         }
         for instant, call in enumerate(calls, 1):
             self._apply(instant, call)
@@ -143,6 +147,9 @@ class SyncOracle:
                     inode.sync(instant + 1, [edit])
             case "fsync" | "msync":
                 inode.sync(instant, inode.edits)
+            case "arrive":
+                inode.sync(instant, inode.edits)
+                del self._open[call.fd]
             case "rename":
                 links[-1].moved = _since(instant)
                 links.append(_Link(instant))
@@ -198,7 +205,7 @@ class SyncOracle:
             size = f"{len(files[path])} bytes" if path in files else found.get(path, "missing")
             return f"{path!r} ({size})"
 
-        common = _since(self._floor)
+        common = _since(max(self._floor, self._promised))
         for path, (written, allowed) in matches.items():
             if not written:
                 return Violation("bytes", f"{state(path)} was never written so: {files[path][:60]}")
@@ -206,14 +213,18 @@ class SyncOracle:
         if common:
             return None
         newest = max(_first(written) for written, _ in matches.values())
-        instant, rule = max(newest, self._floor), "order"
+        instant, rule = max(newest, self._floor, self._promised), "order"
         lacking = {path: one for path, (_, one) in matches.items() if not one >> instant & 1}
         # the first instant of each path's present run of wrong ones
         since = {path: (one & ~_since(instant)).bit_length() for path, one in lacking.items()}
         path = min(since, key=since.get)
         cause = f"{self._describe(newest)} survives"
-        if self._floor and not SyncOracle(self._calls).judge(found, ahead, behind):
+        if (self._floor or self._promised) and not SyncOracle(self._calls).judge(
+            found, ahead, behind
+        ):
             rule, cause = "floor", f"{self._describe(self._floor)} was long ago"
+            if self._promised > self._floor:
+                rule, cause = "promise", f"{self._describe(self._promised)} has returned"
         lack = f"is too old from {self._describe(since[path])} on" if since[path] else "is torn"
         return Violation(rule, f"{cause}, but {state(path)} {lack}")
 

@@ -53,6 +53,11 @@ class RealCalls(contextlib.ExitStack):
                 file.close()
                 if call.fd in self._mappings:
                     self._mappings[call.fd].close()
+            case "arrive":
+                if call.target == "shutil":
+                    file.close()
+                os.utime(call.path, (1, 1))
+                file.close()
             case "commit":
                 self._commit(call)
             case "rename":

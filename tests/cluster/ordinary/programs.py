@@ -19,6 +19,7 @@ WEIGHT_SUFFIXES = ".bin", ".npy", ".h5", ".pt", ".ckpt"
 SAVE_LIKE = "{0}_epoch3{1}", "{0}/iter_7/{0}{1}", "{0}{1}.partial", "{0}.tmp/{0}{1}"
 SAVE_LIKE_SEEDS = 5000  # from here on, half of the outputs have such names
 REOPENING_SEEDS = 10_000  # from here on, programs also reopen a log for each line, and their saves
+MOVING_SEEDS = 20_000  # from here on, they also move files in from another filesystem
 APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND
 REWRITE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 HEAD_BYTES = 32
@@ -29,6 +30,7 @@ _FLAGS = "O_WRONLY", "O_RDWR", "O_TRUNC", "O_APPEND", "O_DSYNC"
 class ProgramCall(NamedTuple):
     """A system call. A "store" writes through a mapping, and a "commit" adds a row to a database of SQLite.
 
+    An "arrive" closes a copy and gives it the time of its original, in the order of the program *target*.
     *may_be_save*: until its close, the opened file cannot be told from half a save.
     """
 
@@ -72,6 +74,7 @@ class Program:
         chosen = rng.choices(kinds, k=rng.choice((1, 1, 2, 3))) + [self._database] * has_sqlite
         chosen += rng.choice(([self._progress], [self._saves], [self._progress, self._saves], []))
         chosen += [self._lines] * (seed >= REOPENING_SEEDS)
+        chosen += [self._moves] * (seed >= MOVING_SEEDS)
         processes = rng.choice((1, PROCESSES))
         outputs = [(kind(), rng.randrange(processes)) for kind in chosen]
         pauses_s = rng.choice(((0.02, 0.3), (1, 2), (0.1, 3, 12), (0.5, 8, 20), (0.5, 2, 6, 70)))
@@ -266,6 +269,21 @@ class Program:
                 self._add("rename", path + ".part", target=path)
             if deletes and number:
                 self._add("unlink", name.format(f"_{number - 1}"))
+            yield
+
+    def _moves(self):
+        """A file arrives in each round, and its original is deleted. It may get its name afterwards."""
+        name, size = self._name(), self._size()
+        tool, is_renamed = self._choose(
+            "moves", name, tool=("mv", "shutil"), is_renamed=(True, False)
+        )
+        for number in itertools.count():
+            path = name.format(f"_{number}")
+            fd = self._begin(path + ".new" * is_renamed, REWRITE)
+            self._write(fd, 0, size + self._first_size())
+            self._add("arrive", self._open.pop(fd), fd=fd, target=tool)
+            if is_renamed:
+                self._add("rename", path + ".new", target=path)
             yield
 
     def _progress(self):

@@ -15,6 +15,7 @@ from unittest import mock
 import trio
 
 from fs.storage.directory.store import DirectoryStore
+from fs.types import Change, Op
 from replicator.writeback.switching.switch import Switch
 from tests.cluster.generated.trees import UNREADABLE, read_directory
 from tests.cluster.ordinary.bare import after_calls
@@ -82,7 +83,7 @@ class _ProgramPlay:
         self._is_slow = self._was_in_switch = False
         self._begun, self._switches, self._state = program.earlier, 0, None
         self._until_loss = trio.CancelScope()
-        self._called_s = -math.inf
+        self._called_s, self._promised = -math.inf, 0
         cluster.network.transfer, cluster.network.travel = self._transfer, self._travel
         cluster.is_job = site.mount == "job"
         if site.store == "directory":
@@ -133,6 +134,8 @@ class _ProgramPlay:
                 cluster.trace(f"#{self._begun} on {processes[call.process].node.name}: {call}")
                 with trio.fail_after(HANG_S):
                     await self._make(call, processes[call.process], files[call.process])
+                if call.kind in ("fsync", "arrive") and (site.lose, site.nodes) != ("all", 3):
+                    self._promised = self._begun
                 ended_s.append(trio.current_time())
             await cluster.sleep(min(program.last_pause_s, floor_s + 1))
             writer = processes[random.Random(program.seed).choice(program.calls).process]
@@ -153,7 +156,7 @@ class _ProgramPlay:
         return violations
 
     def _judge(self, found, floor, *, is_in_switch):
-        oracle = SyncOracle(self._program.calls[: self._begun], floor)
+        oracle = SyncOracle(self._program.calls[: self._begun], floor, self._promised)
         return judge_with_limits(self._program, oracle, found, is_in_switch=is_in_switch)
 
     def watching_switches(self):
@@ -203,7 +206,15 @@ class _ProgramPlay:
             case "truncate":
                 await files.truncate(call.fd, call.offset)
             case "rename":
-                await process.rename(call.path, call.target)
+                await process.rename(call.path, call.target, Op(0, 0, self._begun))
+            case "arrive":
+                node, change = process.node, Change(mtime_ns=1)
+                ino, op = (await node.stat(call.path)).ino, Op(0, 0, self._begun)
+                if call.target == "shutil":
+                    await files.close(call.fd)
+                await node._call(lambda: node.parts.vfs.setattr(ino, change, op))
+                if call.target == "mv":
+                    await files.close(call.fd)
             case "unlink" | "rmdir":
                 await process.remove(call.path)
             case _:

@@ -3,12 +3,12 @@
 import pytest
 
 from tests.cluster.ordinary.limits import faults_among
-from tests.cluster.ordinary.programs import REOPENING_SEEDS, SAVE_LIKE_SEEDS, Program
+from tests.cluster.ordinary.programs import MOVING_SEEDS, REOPENING_SEEDS, SAVE_LIKE_SEEDS, Program
 from tests.cluster.ordinary.simulated import Circumstances, simulate
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265
+DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265, MOVING_SEEDS, 20_005
 RARE_SEEDS = 498, 857, 886, 991, 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
 RARE_SEEDS += 7027, 7042, 7371
 FAULTS = {
@@ -24,7 +24,7 @@ FAULTS = {
     10054: "lines of a log pass a synced file that is named like a checkpoint",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
-SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40)}
+SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40), *range(MOVING_SEEDS, MOVING_SEEDS + 50)}
 
 
 def case(seed):

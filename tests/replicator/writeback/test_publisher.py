@@ -19,6 +19,7 @@ import trio
 from fs.errors import FsError
 from fs.metadata.catalog import LocalCatalog
 from fs.metadata.store_identity import adopt, record_untracked_mount
+from fs.policy.rules import Policy, Rule
 from fs.posix.vfs import Vfs
 from fs.storage.base import MANIFESTS, StoreError
 from fs.storage.checksums import digest
@@ -546,7 +547,7 @@ def test_changes_made_without_an_object_store_are_uploaded(
 
 
 def test_a_large_upload_does_not_delay_others(tmp_path: Path, store: MemoryStore) -> None:
-    """Other directories are uploaded meanwhile, and so is a file beside it that fsync or a user waits for."""
+    """Other directories are uploaded meanwhile, and so is a synced log beside it, or a file with such a rule."""
     may_finish = threading.Event()
 
     def called(point: str) -> None:
@@ -554,7 +555,8 @@ def test_a_large_upload_does_not_delay_others(tmp_path: Path, store: MemoryStore
             assert may_finish.wait(DEADLINE_S)
 
     async def main() -> None:
-        node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL)  # type: ignore[arg-type]
+        policy = Policy([Rule("one/new", fsync="durable")])
+        node = DurableNode(tmp_path, WatchedStore(store, called=called), sizes=SMALL, policy=policy)  # type: ignore[arg-type]
         for directory in ("one", "two"):
             await node.mkdir(directory)
         replaced = await node.write("one/log", b"1")

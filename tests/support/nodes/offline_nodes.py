@@ -18,6 +18,7 @@ import trio
 from fs.cache.arena import Arena
 from fs.errors import FsError
 from fs.metadata.database import Index
+from fs.policy.rules import Policy, Rule
 from fs.posix.vfs import Vfs
 from fs.types import FH_INO_MASK, ROOT_INO, Attr, Change, Op
 from mount.config.cluster_rules import ClusterRules
@@ -194,8 +195,11 @@ class Node:
         """Runs a worker until it is killed."""
         index = self.index
         settings = Settings(directory_cache_s=self._cache_s)
+        policy = Policy([Rule("**", fsync="local")])  # these nodes make no replicas
         parts = build_worker(
-            resources_of(index, self.arena, None, settings=settings, fresh=self._is_fresh),
+            resources_of(
+                index, self.arena, None, settings=settings, fresh=self._is_fresh, policy=policy
+            ),
             access_of(index, ClusterState(index).identity(), self.etcd),
         )
         parts.cluster.replicas.holders.choose = self._choose_holders

@@ -22,7 +22,7 @@ def run_with(level, story, **options):
 async def save(node, path, data=DATA):
     await node.write(path, data)
     ino = (await node.stat(path)).ino
-    await node._call(lambda: node.parts.copies.wait_fsync(ino))
+    await node._call(lambda: node.parts.vfs.fsync(ino))
     return node.parts.copies.state_of(await node.stat(path))
 
 

@@ -168,7 +168,7 @@ def test_a_frozen_writer_goes_on_unless_another_has_its_file(is_taken):
             await fsync(writer, fh)
         assert await other.read("run/db") == (b"1" if is_taken else b"123")
 
-    run(story)
+    run(story, rules=[{"path": "**", "fsync": "local"}])
 
 
 @pytest.mark.long

@@ -100,7 +100,7 @@ def test_a_fallback_waits_for_the_holders_of_an_earlier_writer(flags):
 
 def test_fsync_fails_if_others_have_written_on_an_older_copy():
     async def story(cluster):
-        (victim, other), lines = await add(cluster, 2), Lines(cluster, EDIT)
+        (victim, other, _), lines = await add(cluster, 3), Lines(cluster, EDIT)
         await victim.write(PATH, b"first\n")
         await lines.append(victim)
         async with trio.open_nursery() as nursery:
@@ -118,7 +118,7 @@ def test_fsync_fails_if_others_have_written_on_an_older_copy():
 
 def test_fsync_fails_if_a_version_was_lost_before_the_call():
     async def story(cluster):
-        (victim, other), lines = await add(cluster, 2), Lines(cluster, LOG)
+        (victim, other, _), lines = await add(cluster, 3), Lines(cluster, LOG)
         await victim.write(PATH, b"first\n")
         await lines.append(victim)
         fh = await victim.open(PATH, os.O_APPEND)

@@ -2,12 +2,13 @@
 
 import errno
 import os
+import pickle
 import random
 
 import pytest
 import trio
 
-from fs.types import SpaceUse
+from fs.types import Op, SpaceUse
 from replicator.cluster.transport.peer_client import CALL_S
 from tests.replicator.replicas.simulated.test_lost_versions import (
     previous_copies,
@@ -148,51 +149,63 @@ def test_a_change_waits_for_a_file_that_was_synced_before(way):
     run(story, bytes_per_s=SLOW)
 
 
-@pytest.mark.parametrize("name", ["step_1/__{}_0.distcp", "state/{}"])
-def test_the_fsyncs_of_a_save_wait_for_no_copy(name):
-    async def save(writer, rank):
-        file = await SyncedFile(writer, name.format(rank)).begin(NEW, LARGE + rank * 9999)
-        await file.sync()
-        await file.calls.close(0)
-
-    async def story(cluster):
-        writer, _ = await start(cluster)
-        writer.cut(PEERS)
-        for _ in range(2):
-            with trio.fail_after(CALL_S / 10):
-                async with trio.open_nursery() as ranks:
-                    for rank in range(8):
-                        ranks.start_soon(save, writer, rank)
-        assert not warnings(writer)
-
-    run(story)
+def obstruct(node, fault):
+    if fault == "silent":
+        node.cut(PEERS)
+    else:
+        node.parts.vfs.arena.space = lambda: SpaceUse(1 << 30, 1 << 30, 0)
 
 
 @pytest.mark.parametrize("fault", ["silent", "full"])
-def test_fsync_warns_and_returns_if_no_node_takes_a_copy(fault):
+def test_fsync_waits_until_a_node_takes_a_copy(fault):
     async def story(cluster):
         cluster.is_job = True
         writer, other = await start(cluster)
         file = await SyncedFile(writer, "frames").begin(APPEND)
         await file.sync()
-        if fault == "silent":
-            other.freeze()
-        else:
-            other.parts.vfs.arena.space = lambda: SpaceUse(1 << 30, 1 << 30, 0)
-        for most_s in (3 * CALL_S, 1, 1):
-            await file.write(1000)
-            assert await file.sync() < most_s
-        assert "synced bytes of run/frames would be lost" in warnings(writer)
-        other.heal()
-        vars(other.parts.vfs.arena).pop("space", None)
-        await cluster.sleep(90)
+        obstruct(other, fault)
+
+        async def mend():
+            await cluster.sleep(9 * CALL_S)
+            assert "run/frames would be lost with this node: its fsync waits" in warnings(writer)
+            other.heal()
+            vars(other.parts.vfs.arena).pop("space", None)
+
         await file.write(1000)
-        await file.sync()
-        assert not warnings(writer)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(mend)
+            assert await file.sync() > 8 * CALL_S
         writer.kill()
         assert await file.is_on(other)
 
     run(story)
+
+
+@pytest.mark.parametrize("fault", ["full", "alone"])
+def test_fsync_fails_if_no_node_ever_takes_a_copy(fault):
+    async def story(cluster):
+        writer, other = await start(cluster)
+        if fault == "alone":
+            await other.umount()
+        else:
+            obstruct(other, fault)
+        file = await SyncedFile(writer, "frames").begin(NEW)
+        with pytest.raises(OSError, match="no other node has room") as failure:
+            await file.sync()
+        assert failure.value.errno == errno.EIO
+
+    run(story)
+
+
+def test_the_store_takes_synced_bytes_if_no_node_has_room():
+    async def story(cluster):
+        writer, other = await start(cluster)
+        obstruct(other, "full")
+        file = await SyncedFile(writer, "frames").begin(NEW)
+        assert await file.sync() < CALL_S
+        assert cluster.store._objects[file.path].data == file.data
+
+    run(story, has_store=True, bytes_per_s=SLOW)
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
@@ -297,32 +310,46 @@ def test_a_result_survives_with_the_sign_that_it_is_done(way):
     run(story, bytes_per_s=SLOW)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("way", ["overwrite", "replace", "directory", "weights"])
-def test_a_repeated_save_and_its_marker_wait_for_no_copy(way):
-    async def save(writer, step):
-        paths = {
-            "overwrite": ("state", "", ""),
-            "replace": ("state.tmp", "state.tmp", "state"),
-            "directory": (f"{step}.orbax-checkpoint-tmp/d", f"{step}.orbax-checkpoint-tmp", step),
-            "weights": ("new", "new", f"{'abc'[step]}.pt"),
-        }
-        name, old, new = paths[way]
-        await write_synced(writer, name, LARGE + step)
-        if old:
-            await writer.rename(f"run/{old}", f"run/{new}")
-        await writer.write("run/meta.json", b"%d" % step)
+async def save_and_sync(ranks, layout, step):
+    """Returns how long the longest fsync of weights has taken."""
+    directory = {"fixed": "last", "staged": f"step_{step}.tmp"}.get(layout, f"step_{step}")
+    is_dcp, stalls_s = layout in ("dcp", "fixed", "staged"), []
+    for number, rank in enumerate(ranks):
+        name = f"__{number}_0.distcp" if is_dcp else f"rank{number}.bin"
+        fh = await rank.begin(f"run/{directory}/{name}", bytes([step]) * LARGE)
+        began_s = trio.current_time()
+        await rank.sync(fh)
+        stalls_s.append(trio.current_time() - began_s)
+        await rank.close(fh)
+    marker = f"run/{directory}/{'.metadata' if is_dcp else 'meta.json'}"
+    marker = "run/latest" if layout == "pointer" else marker
+    data = directory.encode() if layout == "pointer" else pickle.dumps(step)
+    began_s = trio.current_time()
+    await ranks[0].write_and_sync(marker + ".tmp", b"{}" if marker.endswith("json") else data)
+    await ranks[0].rename(marker + ".tmp", marker, Op(0, 0, 10 * step))
+    if layout == "staged":
+        await ranks[0].rename(f"run/{directory}", f"run/step_{step}", Op(0, 0, 10 * step + 1))
+    return max(*stalls_s, trio.current_time() - began_s)
 
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("layout", ["dcp", "fixed", "staged", "pointer", "commit", "undeclared"])
+def test_only_a_declared_save_with_a_safe_predecessor_goes_on(layout, nodes):
     async def story(cluster):
-        writer, _ = await start(cluster)
-        await save(writer, 0)
-        for step in 1, 2:
+        writer = (await start(cluster))[0] if nodes == 2 else await cluster.add()
+        ranks, copy_s = [Process(writer), Process(writer)], LARGE / SLOW / 2
+        assert await save_and_sync(ranks, layout, 1) > copy_s
+        for step in 2, 3:
             await cluster.sleep(30)
-            with trio.fail_after(LARGE / SLOW / 4):
-                await save(writer, step)
-        assert not warnings(writer)
+            stall_s = await save_and_sync(ranks, layout, step)
+            assert stall_s > copy_s if layout == "undeclared" else stall_s < copy_s / 5
+        await cluster.sleep(30)
+        for name in "step_3/embeddings.pt", "last/embeddings.pt", "other/step_3/__0_0.distcp":
+            assert await (await SyncedFile(writer, name).begin(NEW)).sync() > copy_s
 
-    run(story, bytes_per_s=SLOW)
+    rules = [{"path": "**", "commit": "meta.json"}] * (layout == "commit")
+    alone = {"cluster": "", "has_store": True} if nodes == 1 else {}
+    run(story, bytes_per_s=SLOW, rules=rules, **alone)
 
 
 @pytest.mark.long
@@ -364,10 +391,6 @@ def test_no_other_node_passes_a_write_with_o_sync(flags):
     run(story, bytes_per_s=SLOW)
 
 
-@pytest.mark.long
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="it may be a shard, so only its own node waits; EIO"
-)
 def test_no_other_node_passes_a_result():
     async def story(cluster):
         writer, other = await start(cluster)

@@ -71,7 +71,7 @@ class OutputJob:
         await self.files.write(3, 0, data)
 
 
-def play(tmp_path, story, nodes=1):
+def play(tmp_path, story, nodes=1, rules=()):
     async def main(cluster):
         cluster.is_job = cluster.covers_store = True
         cluster.store = RefusingDirectory(str(tmp_path))
@@ -86,7 +86,7 @@ def play(tmp_path, story, nodes=1):
             await job.files.close_by_death()
 
     (tmp_path / "side").mkdir()
-    run(main, has_store=True, **({"cluster": ""} if nodes == 1 else {}))
+    run(main, has_store=True, rules=list(rules), **({"cluster": ""} if nodes == 1 else {}))
 
 
 @pytest.fixture
@@ -197,6 +197,7 @@ def test_a_busy_database_is_stored_as_of_one_commit(tmp_path, small_copies, node
 
 
 FULL, DENIED = StoreError(os.strerror(errno.EDQUOT)), StoreRefused("Permission denied")
+LOCAL_FSYNC = [{"path": "side", "fsync": "local"}]
 
 
 @on_one_and_three_nodes
@@ -220,7 +221,23 @@ def test_a_side_file_holds_up_no_checkpoint(tmp_path, nodes, error, size):
         await job.sleep(70)
         assert (job.stored("table.dat"), job.stored("side/table.dat.gz")) == (None, noise(size))
 
-    play(tmp_path, story, nodes)
+    play(tmp_path, story, nodes, LOCAL_FSYNC)
+
+
+@pytest.mark.parametrize(("error", "code"), [(FULL, errno.ENOSPC), (DENIED, errno.EIO)])
+def test_a_refused_fsync_fails_and_holds_up_no_checkpoint(tmp_path, error, code):
+    async def story(job):
+        job.cluster.store.error = error
+        with trio.fail_after(100), pytest.raises(OSError) as failure:
+            await job.process.write_and_sync("side/plot.png", noise(9000))
+        assert failure.value.errno == code
+        await job.process.exit()
+        job.process = Process(job.node)
+        await job.save(1)
+        await job.sleep(90)
+        assert job.stored("latest") == b"step_1"
+
+    play(tmp_path, story)
 
 
 def test_later_changes_wait_for_a_refused_synced_file(tmp_path):
@@ -239,7 +256,7 @@ def test_later_changes_wait_for_a_refused_synced_file(tmp_path):
         await job.sleep(70)
         assert job.stored("done") == job.stored("side/results") == b"1"
 
-    play(tmp_path, story)
+    play(tmp_path, story, rules=LOCAL_FSYNC)
 
 
 def test_status_counts_the_open_bytes_that_are_not_stored(tmp_path):

@@ -168,7 +168,7 @@ def test_a_stalled_save_is_stored_only_for_a_later_change(request, tmp_path, is_
             )
         assert max((await node.ask("checkpoints")).whole) == "step_2"
 
-    play(tmp_path, story)
+    play(tmp_path, story, rules=[{"path": "**", "fsync": "local"}])
 
 
 def test_slow_saves_under_fixed_names_stay_together(tmp_path):

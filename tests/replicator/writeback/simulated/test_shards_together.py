@@ -38,7 +38,8 @@ def requests_of(names, *, writers, index="", nodes=1):
             await ranks[0].write_and_sync(index, json.dumps({"weight_map": listed}).encode())
         await cluster.sleep(60)
 
-    run(story, has_store=True, **({"cluster": ""} if nodes == 1 else {}))
+    rules = [{"path": "**", "fsync": "local"}]  # otherwise each file is stored before the next
+    run(story, has_store=True, rules=rules, **({"cluster": ""} if nodes == 1 else {}))
     assert {key for _, key in events} >= set(names)
     return events
 

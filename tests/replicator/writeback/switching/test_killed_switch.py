@@ -21,6 +21,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, Intent, finish_intents
 from fs.storage.manifests import write_record
 from fs.syscalls import exchange_names
+from fs.types import Op
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.node import ROOT
@@ -30,6 +31,7 @@ KINDS = (
     *("swap", "remove first", "exchange", "chain", "recycle", "linked swap"),  # directories
     *("rotate", "rotate finished", "short backup", "link", "pointer"),  # files
 )
+REQUESTS = itertools.count(1)
 STORED, PAUSE_S, RENAME_EXCHANGE = 3, 15, 2
 
 
@@ -46,6 +48,7 @@ class SavingHabit:
         self.pauses_in_save = KINDS.index(kind) < 6 and choice((False, False, True))
         self.began_bare = seed % 3 == 1  # the saves up to STORED were made without ckptfs
         self.is_job = seed % 5 != 4
+        self.fsync = "local"  # so that one switch brings a whole save
         vars(self).update(given)
         home, suffix = choice(("", "run/")), choice((".pt", ".xyz"))
         names = choice((("ckpt.tmp", "ckpt", "ckpt.old"), ("next", "last", "prev"), "qaz"))
@@ -176,7 +179,8 @@ async def make_call(process, habit, kind, name, *more):
     elif kind == "exchange":
         await process.node._call(exchange)
     elif await process.node.stat(name):
-        await getattr(calls, kind)(name, *more)
+        request = [Op(0, 0, next(REQUESTS))] * (kind == "rename")  # it waits for synced files
+        await getattr(calls, kind)(name, *more, *request)
 
 
 @contextlib.contextmanager
@@ -253,7 +257,8 @@ def play(habit, top, *, calls=-1, then=None):
             await then(cluster)
 
     settings = {"cluster": ""} if habit.nodes == 1 else {}
-    run(story, seed=habit.seed, has_store=True, is_traced=False, **settings)
+    rules = [{"path": "**", "fsync": habit.fsync}]
+    run(story, seed=habit.seed, has_store=True, is_traced=False, rules=rules, **settings)
     return states
 
 
@@ -285,6 +290,39 @@ def check_plain_directory(habit, tmp_path):
 def test_job_resumes_from_each_state_of_the_directory(tmp_path, kind, seed):
     plain = {"nodes": 1, "pauses_in_save": False} if seed == 1 else {}
     check_plain_directory(SavingHabit(kind, seed, **plain), tmp_path)
+
+
+SYNCED_FAULTS = {
+    "exchange": "both directories are stored, and their files are linked one by one",
+    "pointer": "latest.tmp is stored, and gets its final name by a link",
+    "rotate": "the renames reach the store before the deletion of the old backups",
+    "short backup": "a synced shard arrives beside the old ones, which the job has renamed",
+}
+
+
+@pytest.mark.parametrize("kind", mostly_long(KINDS, "swap", "remove first"))
+def test_job_that_waits_for_each_file_resumes_from_each_state(request, tmp_path, kind):
+    if reason := SYNCED_FAULTS.get(kind):
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    habit = SavingHabit(kind, 1, nodes=1, pauses_in_save=False, syncs=True, fsync="safe")
+    check_plain_directory(habit, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("began_bare", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+def test_next_mount_of_a_job_that_waits_for_each_file_resumes(tmp_path, kind, began_bare):
+    given = {"nodes": 1, "pauses_in_save": False, "last": STORED + 1, "began_bare": began_bare}
+    habit = SavingHabit(kind, 1, syncs=True, fsync="safe", **given)
+
+    async def mount_again(cluster):
+        await (node := cluster.nodes[0]).reboot()
+        await node.walk()
+        await cluster.sleep(PAUSE_S)
+        habit.check(await files_of(node))
+
+    for calls in range(len(play(habit, tmp_path / "whole"))):
+        play(habit, tmp_path / str(calls), calls=calls, then=mount_again)
 
 
 @pytest.mark.parametrize(

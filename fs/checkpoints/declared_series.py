@@ -1,0 +1,54 @@
+"""Names the files whose fsync need not wait: those of a declared series that has a safe save. Pure.
+
+The keeper lists them in its notes, which each node follows. So an fsync asks no other node.
+
+Invariant: a file counts only if the safe save has one like it. A result in a checkpoint's directory does not.
+"""
+
+import re
+from collections.abc import Iterable
+
+from fs.checkpoints.completeness import is_final_marker, role_of
+from fs.checkpoints.names import is_temporary
+from fs.checkpoints.records import DeclaredSeries, SeriesRecord
+from fs.checkpoints.vocabulary import is_tracker
+
+MAX_SERIES, MAX_PATTERNS = 256, 64
+GATEWAY_FILE = (
+    ".tmp-gateway-"  # mount.gateway syncs for the rules, although its client asks only for RAM
+)
+_TEMPORARY_PART = re.compile(
+    r"^[._]?te?mp[-_.]|[-_.](?:orbax-checkpoint-)?(?:te?mp|partial|part|incomplete)[^.]*|~$"
+)
+
+
+def describe(record: SeriesRecord, commits: Iterable[str]) -> DeclaredSeries | None:
+    """Returns None unless a marker ends a safe save of a series. *commits*: its keys that a rule makes markers."""
+    if (safe := record.ram.safe or record.store.safe) is None:
+        return None
+    keys = {file.key for file in safe.files} - {*safe.carried}
+    ends = {*commits, *(one.key for one in safe.pointers if is_tracker(one.key))}
+    if not ends and not any(is_final_marker(file.key.rpartition("/")[2]) for file in safe.files):
+        return None
+    keys.update(file.key for file in safe.files if is_final_marker(file.key.rpartition("/")[2]))
+    homes, patterns = set(record.homes), set[str]()
+    for key in keys | ends:
+        places = _places(key)
+        patterns.add(_pattern(*next((one for one in places if one[0] in homes), places[0])))
+    return DeclaredSeries(tuple(sorted(patterns)[:MAX_PATTERNS]), record.store.safe is not None)
+
+
+def patterns_of(key: str) -> set[str]:
+    """Returns the patterns that a file matches, under the name that it will get."""
+    return {_pattern(home, rest) for home, rest in _places(key)}
+
+
+def _places(key: str) -> list[tuple[str, str]]:
+    """Returns each way to split a key into a directory and the rest, the longest directory first."""
+    starts = [0, *(match.end() for match in re.finditer("/", key))]
+    return [(key[:start], key[start:]) for start in reversed(starts)]
+
+
+def _pattern(home: str, rest: str) -> str:
+    names = (_TEMPORARY_PART.sub("", one) if is_temporary(one) else one for one in rest.split("/"))
+    return f"{home}/{role_of('/'.join(names))}"

@@ -1,0 +1,79 @@
+"""Tells a move into the mount from other writes. A move is a copy and a deletion, and no program syncs between them.
+
+The sign is that a file gets the time of its original: `mv` sets it before the close, and `shutil.move` after it.
+
+Invariants:
+- An unknown program that sets such a time counts as a move. Only the programs in KEEPERS are known to delete nothing.
+- An open file waits in its close, because `mv` deletes the original even if it could not set the time.
+"""
+
+import stat
+from collections import deque
+from typing import Protocol
+
+from fs.cache.open_files import OpenFiles
+from fs.metadata.database import Index
+from fs.types import Attr, Op
+
+KEEPERS = frozenset(b"cp install tar gtar bsdtar cpio unzip touch rsync".split())
+REMOVING_OPTIONS = b"--remove-so", b"--remove-se"  # of rsync, which needs no time for a move
+MAX_ORIGINALS = 256
+SECOND_NS = 10**9
+
+
+class Callers(Protocol):
+    """The processes behind requests."""
+
+    async def command_of(self, op: Op) -> list[bytes]:
+        """Returns the name of a program, and for rsync its arguments; nothing if it is unknown."""
+
+    def age_s(self, op: Op) -> float:
+        """Returns a time for which a process has certainly existed."""
+
+
+class Moves:
+    """Finds the calls that end a move."""
+
+    def __init__(self, index: Index, open_files: OpenFiles, callers: Callers) -> None:
+        self.arriving: set[int] = set()  # open files whose closes wait
+        self._index = index
+        self._open_files = open_files
+        self._callers = callers
+        self._originals: deque[tuple[int, int]] = deque(maxlen=MAX_ORIGINALS)
+
+    def recover(self, attr: Attr) -> None:
+        """Takes over a file that was opened for writing under a dead worker."""
+        if attr.mtime_ns < attr.ctime_ns - SECOND_NS:
+            self.arriving.add(attr.ino)
+
+    def note_reader(self, attr: Attr) -> None:
+        """Notes a file that may be copied within the mount, as step_5/ is to best/. That is no move."""
+        self._originals.append((attr.size, attr.mtime_ns))
+
+    async def note_writer(self, ino: int, op: Op) -> None:
+        if _is_mover(await self._callers.command_of(op)):
+            self.arriving.add(ino)
+
+    async def ends_with_time(self, before: Attr, mtime_ns: int | None, op: Op) -> bool:
+        """Returns whether a program may delete an original as soon as it has set the time of a closed file."""
+        if mtime_ns is None or not op.op_id:  # ckptfs itself sets times too
+            return False
+        now_ns = self._open_files.arena.now_ns()
+        if before.mtime_ns < mtime_ns <= now_ns + SECOND_NS:
+            return False  # the present time
+        command = await self._callers.command_of(op)
+        if not stat.S_ISREG(before.mode):
+            return _is_mover(command)
+        if not KEEPERS.isdisjoint(command[:1]) or (before.size, mtime_ns) in self._originals:
+            return False
+        # Lightning writes each checkpoint to /tmp first. That is a save which nobody has synced.
+        is_checkpoint = any(name.endswith(b".ckpt") for _, name in self._index.names(before.ino))
+        if is_checkpoint and 0 <= now_ns - mtime_ns < self._callers.age_s(op) * SECOND_NS:
+            return False
+        if self._open_files.has_writers(before.ino):
+            self.arriving.add(before.ino)
+        return before.ino not in self.arriving
+
+
+def _is_mover(command: list[bytes]) -> bool:
+    return command[:1] == [b"mv"] or any(word.startswith(REMOVING_OPTIONS) for word in command)

@@ -1,0 +1,142 @@
+"""Makes fsync(2), and the end of a move, wait until the bytes survive this node: on another node, or in the store.
+
+Invariants:
+- No timeout ends a wait with success. Neither the size nor the name of a file shortens it.
+- Only a file of a declared series with a safe save does not wait: a recovery would undo its save.
+- Without another node, the store has the only copy of the names too. So the rename that follows a sync waits too.
+"""
+
+import errno
+import os
+import stat
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from fs.checkpoints.declared_series import GATEWAY_FILE, patterns_of
+from fs.errors import FsError
+from fs.metadata.usage import FileUse, usage_of
+from fs.policy.rules import Rule
+from fs.types import ROOT_INO, Attr
+from mount.node.coordinator import Coordinator
+from mount.node.core import Core
+from mount.node.keeping import Keeping
+from mount.node.uploads import Uploads
+from mount.protocol.errors import CommandError
+from mount.protocol.requests import FsyncRequest
+
+if TYPE_CHECKING:
+    from mount.node.cluster.member import ClusterMember
+
+# More would use up their time limit in the queue of forwarded commands. The others wait without one.
+FSYNCS_AT_ONCE = 64
+MAX_SYNCED = 4096  # files whose new names wait
+NAMING_S = 10.0  # a later rename is a rotation, whose steps should reach the store together
+
+
+class SyncWaits:
+    """Implements fs.posix.vfs.Syncs for a mount with a store, a cluster, or both."""
+
+    def __init__(
+        self,
+        core: Core,
+        uploads: Uploads | None,
+        cluster: ClusterMember | None,
+        coordinator: Coordinator,
+        keeping: Keeping,
+    ) -> None:
+        self.callers = core.kernel
+        self._core = core
+        self._uploads = uploads
+        self._cluster = cluster
+        self._coordinator = coordinator
+        self._keeping = keeping
+        self._fsyncs = trio.CapacityLimiter(FSYNCS_AT_ONCE)
+        self._synced: OrderedDict[int, float] = OrderedDict()
+
+    async def wait(self, ino: int, *, is_move: bool) -> None:
+        core, cluster = self._core, self._cluster
+        if (attr := core.index.attr(ino)) is None or ino == ROOT_INO:
+            return
+        if not attr.nlink:  # O_TMPFILE: its link waits
+            self._note_synced(ino)
+        if cluster is not None:
+            core.paths.invalidate()  # other nodes may have renamed directories
+        rules = {key: core.resources.policy.rule_for(key).rule for key in core.paths.keys(ino)}
+        levels = {rule.fsync for rule in rules.values()}
+        if levels == {"local"}:
+            return
+        if levels == {"safe"} and not is_move and self._is_of_declared_save(ino, rules):
+            self._synced.pop(ino, None)
+            return
+        may_upload = self._uploads is not None and self._uploads.schedule.uploads_synced(ino)
+        if may_upload and ("durable" in levels or not self._has_other_node(ino)):
+            await self._until_durable(ino)
+            self._note_synced(ino)
+        if cluster is None or not stat.S_ISREG(attr.mode):
+            return
+        if "replicated" in levels:
+            await cluster.checks.wait_replicated(ino)
+        else:
+            upload = partial(self._until_durable, ino) if may_upload else None
+            await cluster.replicas.sync_order.wait_fsync(ino, upload, core.patience.read_timeout_s)
+
+    async def after_naming(self, attr: Attr) -> None:
+        paths, since_s = self._core.paths, trio.current_time() - NAMING_S
+        while self._synced and next(iter(self._synced.values())) < since_s:
+            self._synced.popitem(last=False)
+        files = [attr.ino] if attr.ino in self._synced else []
+        if self._synced and stat.S_ISDIR(attr.mode) and (top := paths.prefix(attr.ino)):
+            files = [
+                ino for ino in self._synced if any(key.startswith(top) for key in paths.keys(ino))
+            ]
+        for ino in files:
+            await self.wait(ino, is_move=True)
+
+    def _note_synced(self, ino: int) -> None:
+        self._synced[ino] = trio.current_time()
+        self._synced.move_to_end(ino)
+        if len(self._synced) > MAX_SYNCED:
+            self._synced.popitem(last=False)
+
+    def _has_other_node(self, ino: int) -> bool:
+        """Returns whether a file may get a replica."""
+        if self._cluster is None:
+            return False
+        locations = self._cluster.replicas.locations
+        return len(locations.arenas()) != 1 and locations.replicas_of(ino) > 0
+
+    def _is_of_declared_save(self, ino: int, rules: dict[str, Rule]) -> bool:
+        if all(key.rpartition("/")[2].startswith(GATEWAY_FILE) for key in rules):
+            return True
+        is_edited = usage_of(self._core.index, ino) & (FileUse.OUTPUT | FileUse.CONTINUED)
+        if is_edited or self._core.open_files.writer_flags(ino) & os.O_APPEND:
+            return False
+        keys = (key for key, rule in rules.items() if rule.on_loss == "recover")
+        patterns, has_other_node = (
+            set[str]().union(*map(patterns_of, keys)),
+            self._has_other_node(ino),
+        )
+        return any(
+            (series.is_stored or has_other_node) and not patterns.isdisjoint(series.patterns)
+            for series in self._keeping.notes.declared.values()
+        )
+
+    async def _until_durable(self, ino: int) -> None:
+        assert self._uploads is not None
+        if self._cluster is None:
+            await self._uploads.durability.until_durable(ino)
+            return
+        request = FsyncRequest(self._cluster.names.metadata.inodes.ino(ino))
+        try:
+            while True:  # each time, another node may publish
+                async with self._fsyncs:
+                    answer = await self._coordinator.require(
+                        request, self._core.patience.read_timeout_s
+                    )
+                if not answer.timed_out:
+                    return
+        except CommandError as error:
+            raise FsError(errno.EIO, str(error)) from None
