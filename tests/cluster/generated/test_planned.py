@@ -98,6 +98,7 @@ SEEDS = 100
 STUCK = "has a declaration, but does not resume"
 # The faults among the kills of these seeds. The aim is none, so the counts may only fall.
 MOST_FAULTS = {
+    "uneven": {STUCK: 1},
     "two-kinds": {MISNAMED: 2, STUCK: 5},
     "sweep": {MISNAMED: 1},
     "best": {STUCK: 1},

@@ -115,10 +115,10 @@ def test_wait_ends_although_the_store_confirms_slowly(monkeypatch):
         checker, checked = publisher.parts.uploads.object_check, []
         check = checker.check
 
-        async def check_slowly(objects):
+        async def check_slowly(objects, **options):
             await cluster.sleep(2 * len(objects))
             checked.extend(each.key for each in objects)
-            return await check(objects)
+            return await check(objects, **options)
 
         checker.check = check_slowly
         answer = await node.ask("wait", timeout_s=60)
