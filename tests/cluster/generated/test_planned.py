@@ -108,7 +108,7 @@ MOST_FAULTS = {
     "copied": {MISNAMED: 6, STUCK: 2},  # the report may name the copy in last/
     "locked": {MISNAMED: 1},
     "outputs": {NEVER_EXISTED: 9, STUCK: 5},
-    "early-state": {STUCK: 21},
+    "early-state": {STUCK: 19},
     "in-step": {STUCK: 19},
     "in-step-lost": {STUCK: 17},
 }
