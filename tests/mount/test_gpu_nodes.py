@@ -96,7 +96,7 @@ def test_driver_is_loaded_before_the_user_namespace(monkeypatch, why, steps):
     monkeypatch.setattr(namespaces, "true_identity", namespaces.own_identity)
     monkeypatch.setattr(namespaces, "why_no_mount", lambda: why)
     view = namespace_view.JobView(None)
-    view.prepare_daemons()
+    view.prepare_daemons(has_directory=False)
     view.close()
     assert done == steps
 

@@ -152,7 +152,7 @@ class SaveSigns:
         others = (
             one
             for one in self._book.writers.of_user(author.uid)
-            if one.writes and not one.ended_ns and one is not author
+            if one.writes and not one.ended_ns and one not in self._authors
         )
         beside = [one for one in others if unit_of(one.writes[-1].key) == self.unit]
         return lag_of_follower_ns(author, beside, self._book.group_of) if beside else 0

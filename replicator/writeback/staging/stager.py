@@ -77,7 +77,7 @@ class Stager:
         """Returns whether a cut would overwrite the state.json that must return if lost weights are undone."""
         others = (one for one in cut.changes.values() if one is not lost and not one.is_output)
         return (
-            lost.is_data
+            lost.size > SMALL_BYTES
             and not cut.choice.is_forced
             and any(one.old and one.has_new_contents for one in others)
             and not self._has_gone_on(lost)

@@ -125,7 +125,7 @@ def test_store_settings_for_the_worker(tmp_path: Path) -> None:
         ),
         ('[[rules]]\npersist = "never"', "rule 1: path is required"),
         ('[[rules]]\npath = "a"\nkeep = "x"', "rule 1 keep: expected a whole number"),
-        ('[[rules]]\npath = "a"\nfsync = "x"', "rule 1 fsync: 'x': must be 'local'"),
+        ('[[rules]]\npath = "a"\nfsync = "x"', "rule 1 fsync: 'x': must be 'safe', 'local'"),
         ('[s3]\nregoin = "x"', r"\[s3\]: unknown key 'regoin'"),
         ("s3 = 5", "s3: expected a table"),
         ('part_size = "1MiB"', "part_size '1MiB': must be at least 5MiB"),
