@@ -403,6 +403,10 @@ class PlainDirectory(Protocol):
         """Opens a file for reading. Raises ObjectMissing."""
         ...
 
+    def look_at(self, key: str) -> ObjectInfo | None:
+        """Describes an object, if it exists. Unlike `head`, this does not count as a request."""
+        ...
+
     def closed_directory(self, prefix: str) -> ObjectInfo | None:
         """Describes a directory that is a user's, or not readable by all, also if it is no object."""
         ...

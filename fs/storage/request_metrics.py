@@ -54,7 +54,8 @@ _CALLS = frozenset(
 _COUNTED_AS = {"start_copy": "start", "copy_part": "copy"}
 _BODY_AT = {"put": 1, "append": 1, "put_part": 3}  # position of the argument that is uploaded
 _WHOLE_FILE_CALLS = ("complete", "copy")  # these may take minutes in a healthy store
-_LOOKS = ("status", "open_object", "keys_in", "readable_keys_in")  # at a directory; not counted
+# at a directory; not counted
+_LOOKS = ("status", "look_at", "open_object", "keys_in", "readable_keys_in")
 SYNCED_BYTES_S = 2 << 20  # a sync shows no progress, so it gets the time that this rate needs
 FAILED = ("refused", "failed")
 STALE_S = 120.0  # longer than any wait between two retries

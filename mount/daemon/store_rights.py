@@ -10,6 +10,7 @@ import logging
 import math
 import os
 import stat
+from functools import partial
 
 import trio
 
@@ -24,7 +25,6 @@ from fs.types import ROOT_INO, Attr, Change, Op
 from mount.node.node import Node
 from replicator.writeback.context import TransferContext
 from replicator.writeback.others.store_watch import INTERVAL_S, PAGE_ROWS, WATCHED
-from replicator.writeback.transfer.proof import head_or_none
 
 log = logging.getLogger("ckptfs.discovery")
 
@@ -130,11 +130,12 @@ class StoreRights:
 
     async def _follow(self, transfer: TransferContext, row: StoredObject) -> None:
         """Gives a file the rights that it has in the store, if those deny anything that the mount grants."""
-        if _at_rest(transfer, row) is None:
+        if (directory := as_directory(transfer.store)) is None or _at_rest(transfer, row) is None:
             return
         try:
-            read = closed_directory if row.etag == NO_ETAG else head_or_none
-            info = await run_in_thread(read, transfer.store, row.key, abandon_on_cancel=True)
+            is_implicit = row.etag == NO_ETAG
+            read = partial(closed_directory, transfer.store) if is_implicit else directory.look_at
+            info = await run_in_thread(read, row.key, abandon_on_cancel=True)
         except StoreRefused:
             return
         if info is None or info.etag != row.etag or (attr := _at_rest(transfer, row)) is None:

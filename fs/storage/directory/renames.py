@@ -84,7 +84,7 @@ class Renames:
         return all(name in files or name[-1:] in ("", "/") for name in etags)
 
     def _has_arrived(self, move: Move) -> bool:
-        if self._ino_of(move.key) != move.ino:
+        if not move.ino or self._ino_of(move.key) != move.ino:
             return False
         # a later file can have the same inode number
         return move.is_directory or is_staged(move.key) or self._etag_of(move.key) == move.etags[0]

@@ -30,6 +30,7 @@ from fs.storage.base import (
     NewLines,
     ObjectChanged,
     ObjectInfo,
+    ObjectMissing,
     ObjectProtected,
     Page,
     PendingUpload,
@@ -314,6 +315,11 @@ class DirectoryStore:
     def set_writable(self, prefix: str, is_writable: bool) -> None:
         with self._errors("changing the mode of", prefix):
             self._directories.set_writable(prefix, is_writable)
+
+    def look_at(self, key: str) -> ObjectInfo | None:
+        with contextlib.suppress(ObjectMissing):
+            return self.head(key)
+        return None
 
     def closed_directory(self, prefix: str) -> ObjectInfo | None:
         with self._errors("reading", prefix):

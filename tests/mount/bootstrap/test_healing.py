@@ -157,7 +157,7 @@ def test_a_node_that_has_lost_the_store_joins_the_new_cluster(site):
 
 
 def test_files_that_were_set_aside_reach_the_store_and_their_owner(site):
-    (a,) = site.start("a")
+    (a,) = site.start("a", "--mode", "755")
     save(a, "stored", "durable")
     with open(a.path / "stored.log", "wb", buffering=0) as log:
         away = site.store.rename(site.store.with_name("away"))
@@ -165,7 +165,7 @@ def test_files_that_were_set_aside_reach_the_store_and_their_owner(site):
         os.fchown(log.fileno(), OWNER, OWNER)
         send([a], signal.SIGSTOP)
         away.rename(site.store)
-        site.start("b", "--take-over")
+        site.start("b", "--take-over", "--mode", "755")
         send([a], signal.SIGCONT)
         wait_until(lambda: [*site.store.glob("unsaved-*/stored.log*")], "the upload", 0.2)
         with pytest.raises(OSError):

@@ -12,7 +12,7 @@ import trio
 
 from fs.checkpoints.records import replace
 from fs.checkpoints.saves import SaveHistory
-from fs.storage.base import HIDDEN, OWNER_KEY, Move, StoreError, StoreRefused
+from fs.storage.base import HIDDEN, OWNER_KEY, Move, ObjectMissing, StoreError, StoreRefused
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.intents import INTENTS, finish_intents
@@ -347,3 +347,8 @@ def test_a_file_that_exceeds_the_quota_holds_up_no_other_directory(tmp_path):
                 await node.publisher.wait_until(lambda: node.objects.get("run/second") is not None)
 
     assert "run/second" in files_of(with_job(tmp_path, "directory", story)[0].store)
+
+
+def test_a_directory_that_the_store_lacks_has_not_been_renamed(tmp_path):
+    with pytest.raises(ObjectMissing):  # any other error is retried for good
+        DirectoryStore(str(tmp_path)).rename([Move("old/", "run/new/", ("",), 0)])

@@ -187,6 +187,7 @@ def test_only_the_replaced_job_is_fenced_on_its_node():
         evaluator, resumed, notebook = Process(node), Process(node), Process(node)
         for reader in (evaluator, resumed, notebook):
             await reader.read(NUMBERED[0].format(3))
+        await cluster.sleep(LEASE_S / 2)  # only a process from before the last heartbeat is fenced
         await interrupt(cluster, old, NUMBERED, "freeze")
         await save(cluster, Process(cluster.nodes[0]), NUMBERED, 4, 5)
         wanted = await heal(cluster, node)
