@@ -120,7 +120,7 @@ def test_each_orderly_stop_rescues_the_files(nodes_own_etcd, site):
         assert f"not on other nodes: {name}.bin" in mount.log(1 << 20)
 
 
-@pytest.mark.parametrize("command", ["umount", "drain"])
+@pytest.mark.parametrize("command", ["umount", pytest.param("drain", marks=pytest.mark.long)])
 def test_survivor_rescues_its_replicas_and_can_be_erased(nodes_own_etcd, site, command):
     a, b = (nodes_own_etcd.add(name) for name in "ab")
     site.go_offline()

@@ -115,6 +115,7 @@ def test_only_ls_l_sends_a_request_for_each_file(make_mount: MakeMount, large: P
     assert requests(mount) - sent == {"head": 3000}, "readahead must not send extra requests"
 
 
+@pytest.mark.long
 def test_ls_l_shows_the_saved_attributes(make_mount: MakeMount, large: Path) -> None:
     mount = mounted(make_mount, large)
     sh(

@@ -51,6 +51,7 @@ def test_a_node_finds_what_a_single_mount_has_saved_meanwhile(site, how):  # noq
     assert {path.name: path.read_text() for path in a.path.iterdir()} == {"latest": "new"}
 
 
+@pytest.mark.long
 def test_nodes_mount_again_in_the_order_in_which_they_have_left(site):  # noqa: F811
     a, b = site.start("a") + site.start("b")
     site.await_listed(2)
@@ -64,6 +65,7 @@ def test_nodes_mount_again_in_the_order_in_which_they_have_left(site):  # noqa: 
     assert sorted(os.listdir(b.path)) == ["new", "old"]
 
 
+@pytest.mark.long
 def test_a_survivor_heals_with_any_spelling_of_the_store(site):  # noqa: F811
     (a,), b = site.start("a"), site.node("b")
     mount(b, f"file://{site.store}/")

@@ -76,6 +76,7 @@ def test_workers_belong_to_their_trainer(account, method, lane, layout, victim):
     ("method", "lane"),
     mostly_long(list(itertools.product(METHODS, LANES)), ("forkserver", "direct")),
 )
+@pytest.mark.long
 def test_killed_data_loader_takes_no_async_save_along(account, method, lane):
     need_installed("torch")
     train = f"python3 $SOURCE/tests/frameworks/jobs/start_methods.py {method}"
