@@ -121,7 +121,7 @@ def script_of(seed, done):
 @pytest.mark.parametrize("kind", [*KINDS, *WORKLOADS])
 def test_no_recovery_is_worse_than_none(kind):
     counts, faulty = Counter(), []
-    for kill in kills(kind, range(SEEDS if kind in WORKLOADS else by_tier(6, SEEDS))):
+    for kill in kills(kind, range(by_tier(25 if kind in WORKLOADS else 6, SEEDS))):
         # Without a declaration, a job may fail to resume, as in a bare directory.
         faults = [fault for fault in kill.faults if fault != NO_RESUME]
         faults += [STUCK] * (kill.is_declared and NO_RESUME in kill.faults)

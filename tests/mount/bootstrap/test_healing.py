@@ -88,7 +88,6 @@ def test_a_survivor_heals_the_cluster_and_uploads_its_ram(site, names, lost):
     assert (after.id, after.cluster.generation.number) == (before.id, 2)
 
 
-@pytest.mark.long
 def test_old_members_with_a_quorum_of_their_own_follow(site):
     a, b, c = site.start("abc")
     site.await_listed(3)
