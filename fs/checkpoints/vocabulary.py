@@ -15,7 +15,8 @@ def any_word(words: str) -> re.Pattern[str]:
 
 SAVE_WORD = any_word("checkpoint|ckpt")
 _SAMPLES = any_word(
-    "samples?|images|imgs|plots|preds|predictions|generations|generated|rollouts|history"
+    "samples?|images|imgs|plots|preds|predictions|generations|generated|rollouts"
+    r"|history(?=[-_\d]*\.\w+$)"  # history.pkl, but not history_encoder.pt
 )
 _REPORT = any_word("eval|results?|metrics|trace|profile")
 _OPTIMIZER = re.compile(r"(?<![a-z])opt(?:ims?|imi[sz]ers?|_state)?(?![a-z-])[^/]*/?$", re.I)

@@ -1,8 +1,9 @@
 """Makes fsync(2), and the end of a move, wait until the bytes survive this node: on another node, or in the store.
 
 Invariants:
-- No timeout ends a wait with success. Neither the size nor the name of a file shortens it.
-- Only a file of a declared series with a safe save does not wait: a recovery would undo its save.
+- No timeout ends a wait with success. The size of a file does not shorten it.
+- A file of a declared series with a safe save does not wait: a recovery would undo its save. Nor does a shard of
+  the gateway, whose client asks only for RAM.
 - Without another node, the store has the only copy of the names too. So the rename that follows a sync waits too.
 """
 

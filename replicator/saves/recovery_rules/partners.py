@@ -47,6 +47,7 @@ def with_partners(
         is_of_job = _is_of_job(job, other, theirs, parents.get(other.parent or other.id), group_of)
         # 0/model.pt may be the final model of another run than 1/model.pt.
         may_be_run = any(one.role in decision.save.kind for one in theirs)
+        goes_back = is_part and not may_be_run if other.has_ended_well else is_part or is_of_job
         if not other.ended_ns:
             # The writer of actor/ may hang for long without its critic. A sweep starts its failed trial again.
             may_hang = is_of_job and job.first_end.status == NODE_LOST
@@ -54,7 +55,7 @@ def with_partners(
             is_awaited = (is_part and not _in_sweep(theirs)) or may_hang
             if is_awaited or is_news_due or not (is_wanted or _is_beside(decision.save, theirs)):
                 decision = decision._replace(job=job._replace(awaited=[*job.awaited, other]))
-        elif (is_part and not may_be_run) if other.has_ended_well else (is_part or is_of_job):
+        elif goes_back:
             decision = _joined(decision, other, beside)
         elif is_part or not other.has_ended_well:
             if _is_unfinished(other, beside):
@@ -112,7 +113,7 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
     is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or has_resumed)
     is_usual &= 2 * len(strays) < len(paired.intersection(telling))
     # Jobs with paces of their own meet at times, but drift.
-    drifts_ns = [abs(new - old) for old, new in itertools.pairwise(lags_ns)]
+    drifts_ns = (abs(new - old) for old, new in itertools.pairwise(lags_ns))
     is_usual &= min(drifts_ns, default=0) <= max(SECOND_NS, margin_ns / 3)
     # A process that has saved again since did not depend on the job.
     until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)

@@ -57,6 +57,7 @@ GO_BACK = {
     "the numbered twin of a whole save": f"{saves('last.pt epoch_#.pt')} last.pt | epoch_4.pt... !kill",
     "the history of a finished trial": f"{saves('lr_#/model.pt lr_#/history.pkl')} lr_4/model.pt "
     "| lr_4/history.pkl... !kill",
+    "weights named after a history": f"{saves('history_encoder.pt head.pt')} | history_encoder.pt head.pt... !kill",
     "an export after the pointer": f"{saves(EXPORTING)} _a/step_4/model.pt _a/latest=step_4 "
     "| step_4_hf/config.json 0.5s step_4_hf/model.pt... !kill",
     "torn predictions after a final model": f"{saves(PAIR + ' preds_#.pkl')} model.pt | preds_4.pkl... !kill",
