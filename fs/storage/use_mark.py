@@ -28,6 +28,7 @@ from fs.storage.store_size import SMALL_NAMES, topmost_keys
 MARK_KEY = f"{OWNER_KEY}-mark"
 CLAIMED = "user.ckptfs.claimed"
 SAMPLED_OBJECTS = 3
+STAMP_NS = 50 * 10**6  # the kernel stamps a new entry and its directory one after the other
 
 
 class UseMark(msgspec.Struct, frozen=True):
@@ -93,7 +94,7 @@ def may_be_cleaned(store: ObjectStore) -> bool:
         newest_ns = max(entry.stat(follow_symlinks=False).st_ctime_ns for entry in sample)
         root_ns = os.stat(root).st_mtime_ns
         is_coarse = root_ns % 10**9 == 0  # Lustre has whole seconds
-        return root_ns >= newest_ns if is_coarse else root_ns > newest_ns
+        return root_ns >= newest_ns if is_coarse else root_ns > newest_ns + STAMP_NS
     return False
 
 

@@ -181,6 +181,9 @@ class SaveSigns:
                 is_long = may_wait and _lacks_much(one, may_have_fewer=is_first)
                 wait_s = self._settle_s if is_long else SHORT_S
                 yield time_of(one.history.changed_ns) + wait_s
+        # A job that fine-tunes base/model.pt saves into a directory from which it has loaded nothing.
+        units = (self._differences.unit_of(read.key) for one in authors for read in one.reads)
+        has_resumed = has_resumed and self.unit in units
         if has_resumed and not is_declared and _has_loaded_more(authors, self._transfer):
             if is_first:
                 yield rhythm.weights_s + self._settle_s

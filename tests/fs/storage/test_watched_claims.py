@@ -20,7 +20,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import MAX_VERSION
 from fs.storage.owner import Owned, Owner, OwnerUnknown, read_owner
 from fs.storage.ownership import Ownership
-from fs.storage.use_mark import UseMark, may_be_cleaned, write_mark
+from fs.storage.use_mark import STAMP_NS, UseMark, may_be_cleaned, write_mark
 from mount.run.claiming import claim as claims
 from mount.run.scheduler.step import find_step
 from mount.system.run_dir import RunDir
@@ -183,7 +183,7 @@ def test_only_a_deletion_makes_a_directory_look_cleaned(tmp_path):
         f"rmdir {HIDDEN}",
         "mv b c",
     ):
-        time.sleep(0.02)  # longer than a tick of the kernel's clock
+        time.sleep(2 * STAMP_NS / 1e9)
         subprocess.run(step.split(), cwd=tmp_path, check=True)
         seen.append(may_be_cleaned(store))
     assert seen == [False, False, False, False, True, False]

@@ -274,3 +274,15 @@ def test_a_lost_file_cannot_be_opened():
             await other.read("run/data.params")
 
     run(story, has_store=True)
+
+
+def test_the_first_save_of_a_job_that_fine_tunes_waits_for_no_loaded_file():
+    async def story(cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job._process(1).write("base/encoder.pt", bytes(2 << 20))
+        await job.play("1:!0 100s")
+        await job._process(0).read("base/encoder.pt")
+        await job.play("20s head.pt 15s")
+        assert cluster.store.read("run/head.pt", 1 << 20)[0] == await node.read("run/head.pt")
+
+    run(story, **ALONE)
