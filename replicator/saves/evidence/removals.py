@@ -23,7 +23,7 @@ def was_removed(series: KeptSeries, book: SeriesBook, names: Names, *, is_used: 
     if not kept:
         return False
     if is_used:
-        return all(
+        return _has_left_results(series, book, names) or all(
             not checkpoint.habit.deletes_first
             and _has_started_over(series, checkpoint, book, names)
             for checkpoint in kept
@@ -31,6 +31,18 @@ def was_removed(series: KeptSeries, book: SeriesBook, names: Names, *, is_used: 
     saves = sorted(series.history.saves, key=lambda save: -save.saved_ns)
     weights = next(filter(None, map(Save.data, saves)), [])
     return _is_by_user(weights, series, book, names.now_ns())
+
+
+def _has_left_results(series: KeptSeries, book: SeriesBook, names: Names) -> bool:
+    """Returns whether a job has deleted last.pt, and has then written fold_1.pt beside it, which is no successor."""
+    weights = [file for one in series.record.checkpoints() for file in one.files if file.is_data]
+    weights = weights[-SAMPLED_FILES:]
+    deletions = list(filter(None, (book.writers.deletion_of(file.ino) for file in weights)))
+    if not (series.record.is_fixed and 0 < len(deletions) == len(weights)):
+        return False
+    if any(names.find(file.key) for file in weights):
+        return False
+    return _has_gone_on(max(deletions, key=lambda one: one.began_ns), series, book, 0)
 
 
 def pruned_saves(series: KeptSeries, book: SeriesBook, now_ns: int) -> list[Save]:

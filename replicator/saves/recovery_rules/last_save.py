@@ -35,6 +35,7 @@ class Decision(NamedTuple):
     is_complete: the save stays, and no file of it will follow
     is_new_name: the torn file is unlike those of earlier saves
     is_first: the job has no earlier save, and may start again without one
+    deletes_first: the save that the job has loaded began with the deletion of its predecessor
     unproven: what possible partners have changed beside each save, with its end (recovery_rules.partners)
     """
 
@@ -49,6 +50,7 @@ class Decision(NamedTuple):
     is_complete: bool = False
     is_new_name: bool = False
     is_first: bool = False
+    deletes_first: bool = False
     unproven: Sequence[tuple[int, list[Write]]] = ()
 
 
@@ -69,7 +71,9 @@ def decide(job: WritingJob, facts: Facts) -> Decision:
             decision = other if other.writes else decision
     # A torn ema.pt shows the next job that model.pt lacks its optim.pt.
     is_sign = decision.is_doubt and any(not one.is_open for one in last.save.large)
-    return decision if decision.writes or is_sign else _by_torn_new_name(last) or decision
+    if not (decision.writes or is_sign):
+        decision = _by_torn_new_name(last) or decision
+    return decision._replace(deletes_first=bool(facts.loaded and facts.loaded.deletes_first))
 
 
 def _has_delivered(save: Burst, rank: WriterId, since_ns: int) -> bool:
@@ -218,7 +222,23 @@ def _damaged_with(case: ComparedSave, file: Write) -> list[Write]:
     if is_export and save.is_committed is None and any(one.ends for one in case.job.saves):
         # last/ is a copy of the declared step_4/, and policy_5.pt has come long after it.
         return [one for one in writes if one.ended_ns > file.began_ns - DUE_NS]
+    if is_export and _follows_pointer(case, file):
+        return [file]
     return writes[_length_of_whole_save(case, writes, file) :]
+
+
+def _follows_pointer(case: ComparedSave, file: Write) -> bool:
+    """Returns whether an undeclared save has its weights and its CURRENT, and only then has begun out_4.dat."""
+    save = case.save
+    if save.is_committed is not None or is_named_like_state(file.key) or file in case.facts.lost:
+        return False
+    others = [one for one in save.files.values() if one is not file]
+    last = max(others, key=lambda one: one.ended_ns, default=None)
+    if last is None or last.is_data or last.replaced_ns is None or last.ended_ns > file.began_ns:
+        return False
+    weights = [one for one in save.large if one is not file]
+    homes = {posixpath.dirname(one.key) for one in weights}
+    return bool(weights) and posixpath.dirname(file.key) not in homes
 
 
 def _state_after_end(case: ComparedSave, file: Write) -> list[Write] | None:

@@ -19,7 +19,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
 from fs.checkpoints.records import SavedFile
-from fs.checkpoints.save import Evidence
 from fs.checkpoints.vocabulary import is_named_like_marker, is_tracker
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
@@ -59,6 +58,7 @@ class Moment:
                 raise NoMoment("its changes may belong to the save before")
             self._add_later_changes()
             self._refuse_exports()
+            self._refuse_rewritten()
 
     @property
     def at_ns(self) -> int:
@@ -139,8 +139,8 @@ class Moment:
             if write.kind is Kind.FILE and write.role not in self._decision.save.large_roles:
                 versions[write.key].append(write)
         first_ns = min((one.began_ns for one in filter(self._is_weights, undone)), default=0)
-        if not first_ns and self._decision.evidence is Evidence.CERTAIN:
-            first_ns = max(one.active_ns for one in self._job.writers)  # model.pt.tmp is open
+        has_weights = bool(first_ns)
+        first_ns = first_ns or max(one.active_ns for one in self._job.writers) + 1
         spans = [*sorted(span for span in spans if span[0] < first_ns), (first_ns, first_ns)]
         reads_ns = (read.ended_ns for writer in self._job.writers for read in writer.reads)
         saved_ns = (one.ended_ns for one in self._changes if self._is_weights(one))
@@ -161,7 +161,7 @@ class Moment:
             if key in self._chatty or not last or last[-1].replaced_ns is None or last[-1].is_open:
                 continue
             low_ns, high_ns = pauses[-1]
-            may_be_end = 3 * (last[0].began_ns - low_ns) < high_ns - low_ns
+            may_be_end = last[0].began_ns - low_ns < max(2 * DUE_NS, (high_ns - low_ns) / 3)
             is_declared = declared.issuperset(last) and not may_be_end
             if is_declared or self._group_of(key) or self._is_by_product(last[0]):
                 continue
@@ -174,6 +174,10 @@ class Moment:
             ]
             if len(alike) == 1 and len(pauses) > 2 and undone.isdisjoint(last):
                 continue  # it does not come with the saves
+            if not has_weights:  # the death has cut the last pause short
+                if len(alike) == 1 and last[0].began_ns - low_ns < 2 * DUE_NS:
+                    raise NoMoment(f"{key} may have ended the save before")
+                alike = alike[:-1] or alike
             early = sum(one.began_ns < spans[0][0] for one in own)
             is_whole_story = len(spans) > 1 and own[0].replaced_ns is None
             count = _count_opening(alike, early if is_whole_story else None)
@@ -224,6 +228,21 @@ class Moment:
         for write in filter(self._is_weights, self.undone):
             if not (write.is_open or write.role in known or self._group_of(write.key)):
                 raise NoMoment(f"the job has finished {write.key} since")
+
+    def _refuse_rewritten(self) -> None:
+        """Keeps a finished step_4/ from leaving, if the job has gone on to a rotation, and then writes it again."""
+        if self._decision.save.is_committed is not None or self._decision.is_loss:
+            return
+        created: dict[str, Write] = {}  # by step
+        finished: dict[str, Write] = {}
+        for write in self.undone:
+            step = "".join(_NUMBER.findall(write.key)[:1])
+            if write.kind is Kind.DELETE or self._is_by_product(write):
+                finished |= created
+            elif step and write.kind is Kind.FILE and write.replaced_ns is None:
+                created[step] = write
+            elif write.kind is Kind.FILE and step in finished:
+                raise NoMoment(f"the job had finished {finished[step].key} before")
 
     def _since(self, at_ns: int) -> list[Write]:
         """Returns the files that were begun after a time. A thread may finish an earlier save meanwhile."""
@@ -282,6 +301,7 @@ class Moment:
         if deletion is None or not file.is_data or (job.is_best(file.key) and not self._is_alone):
             return 0
         added = [one for one in undone if one.kind in (Kind.FILE, Kind.DIRECTORY)]
+        added = [one for one in added if one.began_ns > saved_ns or one.is_open]
         # A state.json before the deletion does not show that the next save had begun.
         added = [
             one
@@ -304,7 +324,7 @@ class Moment:
         if old and steps:
             # A sweep deletes step_900.pt of one trial, and the next begins with step_100.pt.
             is_successor = max(steps) > old.numbers
-        elif _deletes_first(job.saves, deletion):
+        elif self._decision.deletes_first or _deletes_first(job.saves, deletion):
             # The next fold trains for a while before it writes the same name.
             is_successor = gap_ns < max(DUE_NS, age_ns / 10 * bool(times_ns))
         else:
@@ -378,17 +398,18 @@ def _count_opening(
 
 
 def _deletes_first(saves: list[Burst], deletion: Write) -> bool:
-    """Returns whether the save before has begun with such a deletion too."""
-    before = (
-        one for one in reversed(saves) if one.large and one.large[0].began_ns < deletion.began_ns
-    )
-    save = next((one for one in before if deletion.role in one.kind), None)
-    return save is not None and any(
-        one.kind is Kind.DELETE
-        and one.role == deletion.role
-        and one.began_ns < save.large[0].began_ns
-        for one in save.writes
-    )
+    """Returns whether the save before has begun with a deletion of weights too."""
+    before = [one for one in saves if one.large and one.large[0].began_ns < deletion.began_ns]
+    if not before:
+        return False
+    save = before[-1]
+    removals = (one for one in save.writes if one.kind is Kind.DELETE and not one.is_by_product)
+    own = (one for one in removals if one.role in {deletion.role, *save.large_roles})
+    at_ns = max((one.began_ns for one in own if one.began_ns < save.large[0].began_ns), default=0)
+    added = (one for one in save.writes if one.kind is not Kind.DELETE and one.began_ns >= at_ns)
+    # The trial before has deleted its checkpoint too, but has then trained.
+    gap_ns = min(one.began_ns for one in added) - at_ns
+    return gap_ns < max(DUE_NS, (deletion.began_ns - save.ended_ns) / 10)
 
 
 def _is_own(job: WritingJob, deletion: Write, added: list[Write]) -> bool:

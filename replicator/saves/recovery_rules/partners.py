@@ -106,10 +106,11 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
     lags_ns = [
         min(times_ns) - one.began_ns
         for one, writes in beside.items()
-        if (times_ns := [write.began_ns for write in writes if write in telling])
+        if (times_ns := [write.began_ns for write in writes if write in files])
     ]
     has_resumed = any(one.replaced_ns for one in telling) or bool(other.reads and job.resumed_from)
     has_resumed &= other.born_ns < job.saves[0].ended_ns  # they have started together
+    has_resumed &= bool(job.resumed_from) or any(one.replaced_ns for one in save.large)
     is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or has_resumed)
     is_usual &= 2 * len(strays) < len(paired.intersection(telling))
     # Jobs with paces of their own meet at times, but drift.

@@ -17,10 +17,11 @@ from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import has_temporary, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
-from fs.checkpoints.vocabulary import is_result, is_tracker
+from fs.checkpoints.vocabulary import is_named_like_marker, is_result, is_tracker
 from fs.types import NO_INODE
 from fs.writers.bursts import Burst
 from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
+from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.recovery_rules.harm import harm_of, harm_of_leaving
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
@@ -499,6 +500,8 @@ class _Undo:
     def _complete(self, key: str, *, is_previous: bool) -> None:
         """Brings back a file of the base that is lost or deleted. *is_previous*: no save lies between."""
         now, old = self._scene.now.get(key), self._needed[key]
+        if now is None and self._was_released(key):
+            return
         if now is None:
             # The job deleted step_4/. If a user did, it returns only in place of a lost save.
             is_gone = self._is_loss and self._needed.keys().isdisjoint(self._present_weights)
@@ -517,6 +520,17 @@ class _Undo:
             self._restored[key] = old
         elif must_return and not self._is_optional(key):
             raise _Impossible(f"{key} of the earlier save has no copy")
+
+    def _was_released(self, key: str) -> bool:
+        """Returns whether the job has removed a small file, such as a lock, at the end of the base, and no weights."""
+        base, removal = self._base.save, self._removals.get(key)
+        if base is None or removal is None or is_named_like_state(key) or is_named_like_marker(key):
+            return False
+        if key in base.ends or any(one.key not in self._scene.now for one in base.large):
+            return False
+        later = (one.began_ns for one in self._writes if one.kind is not Kind.DELETE)
+        ended_ns = max((one.ended_ns for one in base.large), default=0)
+        return removal.began_ns - ended_ns < max(DUE_NS, min(later, default=0) - removal.began_ns)
 
     @functools.cached_property
     def _loaded_checkpoints(self) -> set[str]:

@@ -103,7 +103,8 @@ class RecordedJob:
             "pointer": habits.home + habits.pointer,
         }
         last = ends.get(habits.end, "")
-        return Precedent(sizes | ({last: 10} if last else {}), last=last)
+        sizes |= {last: 10} if last else {}
+        return Precedent(sizes, deletes_first=habits.rotates == "before" and save > 1, last=last)
 
     def writes_of(self, rank):
         return tuple(one for one in self._writes.values() if one.writer == (0, rank))

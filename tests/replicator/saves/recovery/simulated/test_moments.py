@@ -205,16 +205,13 @@ DELETED = {
     "a small result": f"{saves(BACKUP)} -backup fold_1.json 8s",
     "a result first": f"{saves(BACKUP)} fold_1.keras -backup 40s",
     "beside its result": f"{saves('last.pt')} -last.pt fold_1.pt 8s",
-    "a numbered trial": f"{rotating('step_#.pt')} -step_3.pt result.json 8s",
+    "a numbered trial": f"{rotating('step_#.pt')} -step_3.pt results.json 8s",
+    "a log": f"{rotating('step_#.pt')} -step_3.pt result.json 25s",
 }
 
 
 @table(DELETED)
-def test_the_store_loses_what_a_job_has_deleted_on_purpose(name, request):
-    if name in ("beside its result", "a numbered trial"):
-        reason = "the store keeps the deleted save for longer"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
+def test_the_store_loses_what_a_job_has_deleted_on_purpose(name):
     async def story(cluster):
         job = Story(cluster, node := await cluster.add())
         await job.play(f"{DELETED[name]} |")
