@@ -58,7 +58,9 @@ class Moment:
                 raise NoMoment("its changes may belong to the save before")
             self._add_later_changes()
             self._refuse_exports()
-            self._refuse_rewritten()
+            if decision.save.is_committed is None and not decision.is_loss:
+                self._refuse_rewritten()
+                self._refuse_other_slot()
 
     @property
     def at_ns(self) -> int:
@@ -231,8 +233,6 @@ class Moment:
 
     def _refuse_rewritten(self) -> None:
         """Keeps a finished step_4/ from leaving, if the job has gone on to a rotation, and then writes it again."""
-        if self._decision.save.is_committed is not None or self._decision.is_loss:
-            return
         created: dict[str, Write] = {}  # by step
         finished: dict[str, Write] = {}
         for write in self.undone:
@@ -243,6 +243,20 @@ class Moment:
                 created[step] = write
             elif write.kind is Kind.FILE and step in finished:
                 raise NoMoment(f"the job had finished {finished[step].key} before")
+
+    def _refuse_other_slot(self) -> None:
+        """Keeps slot_b/ from going back with slot_a/, if the job has set `latest` between them."""
+        homes, ended = set[str](), set[str]()
+        if len({write.writer for write in self.undone}) > 1:
+            return  # actor/ and critic/ each have their `latest`
+        for write in self.undone:
+            home = posixpath.dirname(write.key)
+            if not self._is_weights(write):
+                ended |= homes if is_tracker(write.key) and not write.is_open else set()
+            elif ended and home not in ended:
+                raise NoMoment(f"the job had finished {min(ended)} before")
+            elif not write.is_open:
+                homes.add(home)
 
     def _since(self, at_ns: int) -> list[Write]:
         """Returns the files that were begun after a time. A thread may finish an earlier save meanwhile."""
@@ -402,7 +416,7 @@ def _deletes_first(saves: list[Burst], deletion: Write) -> bool:
     before = [one for one in saves if one.large and one.large[0].began_ns < deletion.began_ns]
     if not before:
         return False
-    save = before[-1]
+    save = ([one for one in before if one.ends] or before)[-1]  # and not its copy in last/
     removals = (one for one in save.writes if one.kind is Kind.DELETE and not one.is_by_product)
     own = (one for one in removals if one.role in {deletion.role, *save.large_roles})
     at_ns = max((one.began_ns for one in own if one.began_ns < save.large[0].began_ns), default=0)

@@ -79,6 +79,17 @@ MENDED = {
     "the pointer of a finished trial returns": ("trials", 135, 40),
     "a trial returns although its result has followed": ("trials", 204, 12),
     "a sibling at twice the pace goes back": ("siblings", 130, 29),
+    "a torn output of an unknown name takes a save along": ("outputs", 398, 18),
+    "two slots go back together": ("uneven", 458, 71),
+    "a partner stays in its second save": ("in-step", 350, 30),
+    "a late state goes back after its save": ("early-state", 338, 12),
+    "an early state stays beside a deleted save": ("early-state", 339, 32),
+    "the end of a trial counts as a habit": ("trials", 132, 19),
+    "a part of a finished fold returns": ("trials", 471, 48),
+    "a released lock returns": ("locked", 289, 20),
+    "a save that is written again leaves": ("rewritten", 208, 83),
+    "siblings go back with a lost first save": ("siblings-lost", 497, 21),
+    "a resumed job dies while it makes room": ("resized", 5, 130),
     "one partner goes back alone": ("in-step", 43, 54),
     "a partner with a temporary file goes back alone": ("in-step-lost", 2, 67),
     "a torn export takes last/ back": ("copied", 80, 83),
@@ -89,9 +100,7 @@ MENDED = {
 KNOWN_FAULTS = {
     "an output inside a save stays without it": ("outputs", 11, 58),
     "a trial that dies after its last deletion gets its save back": ("trials", 181, 21),
-    "a torn output of an unknown name takes a save along": ("outputs", 398, 18),
-    "two slots go back together": ("uneven", 458, 71),
-    "a partner stays in its second save": ("in-step", 350, 30),
+    "a partner keeps its first save beside a lost one": ("in-step-lost", 353, 16),
     "half a deletion of the only committed save": ("even", 1807, 22),
 }
 SEEDS = 100
@@ -99,12 +108,12 @@ STUCK = "has a declaration, but does not resume"
 # The faults among the kills of these seeds. The aim is none, so the counts may only fall.
 MOST_FAULTS = {
     "uneven": {STUCK: 1},
-    "two-kinds": {MISNAMED: 2, STUCK: 5},
+    "two-kinds": {MISNAMED: 2, STUCK: 2},
     "sweep": {MISNAMED: 1},
     "best": {STUCK: 1},
     "rewritten": {STUCK: 1},
     "late": {STUCK: 1},
-    "resized": {STUCK: 5},
+    "resized": {STUCK: 2},
     "copied": {MISNAMED: 6, STUCK: 2},  # the report may name the copy in last/
     "locked": {MISNAMED: 1},
     "outputs": {NEVER_EXISTED: 9, STUCK: 5},
