@@ -132,14 +132,15 @@ class ReplicaCopier:
         self._idle = ParkingLot()
         self._locating = trio.Lock()
         self._backoffs: dict[InodeNumber, Backoff] = {}
-        self._waiting_retries = ParkingLot()
+        self._retry_pauses: dict[InodeNumber, trio.CancelScope] = {}
         self._delayed: set[InodeNumber] = set()  # queued, but they wait for a time or their turn
         self._changed = Signal()
         self.copied_files = 0
 
     def members_changed(self) -> None:
         """Retries failed copies now: another node may have the files."""
-        self._waiting_retries.unpark_all()
+        for pause in self._retry_pauses.values():
+            pause.cancel()
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -162,7 +163,18 @@ class ReplicaCopier:
         return None
 
     async def await_attempt(self, number: InodeNumber) -> None:
-        """Returns when the copy of a file has ended, has failed or is delayed."""
+        """Returns when the copy of a file has ended, is delayed, or has failed in an attempt that began after the call.
+
+        The writer refuses an earlier attempt if etcd has told this node of the version first.
+        """
+        await self._await_rest(number)
+        if (pause := self._retry_pauses.get(number)) is not None:
+            pause.cancel()
+            while self._retry_pauses.get(number) is pause:
+                await self._changed.next.wait()
+            await self._await_rest(number)
+
+    async def _await_rest(self, number: InodeNumber) -> None:
         while number in self._queued and number not in self._delayed:
             await self._changed.next.wait()
 
@@ -523,9 +535,9 @@ class ReplicaCopier:
         wait_s = min(backoff.next_s(), MAX_RETRY_S)
         if backoff.attempts in (3, 10):
             log.warning("cannot copy inode %d to this node, will retry: %s", job.ino, error)
-        with trio.move_on_after(wait_s), self._delaying(job.ino):
-            await self._waiting_retries.park()
-        del self._queued[job.ino]
+        with trio.move_on_after(wait_s) as self._retry_pauses[job.ino], self._delaying(job.ino):
+            await trio.sleep_forever()
+        del self._queued[job.ino], self._retry_pauses[job.ino]
         self.check_file(job.ino, job.urgency)
         if job.ino not in self._queued:
             del self._backoffs[job.ino]

@@ -96,3 +96,23 @@ def test_hundreds_of_fsyncs_wait_for_their_uploads():
         assert all(cluster.store.head(f"{number}.dat") for number in range(300))
 
     run_with("durable", story, has_store=True)
+
+
+def test_fsync_ends_with_a_replica_after_a_refused_attempt():
+    """A patched copy instead would not count for the keeper, which then calls the save lost."""
+
+    async def story(cluster):
+        holder, writer = await cluster.add(), await cluster.add()
+        copier, refusals = holder.parts.cluster.replicas.copier, [CopyPostponed("not known yet")]
+        load_digests = copier._load_digests
+
+        async def refuse_once(ino, version):
+            if refusals:
+                raise refusals.pop()
+            await load_digests(ino, version)
+
+        copier._load_digests = refuse_once
+        await save(writer, "model_1.pt", DATA * 8)
+        assert not refusals and not holder.parts.cluster.replicas.copier.waiting()
+
+    run(story)
