@@ -17,6 +17,7 @@ Invariants:
 import stat
 from bisect import bisect
 from collections.abc import Iterable
+from itertools import groupby
 from typing import NamedTuple, Protocol
 
 from fs.checkpoints.kinds import SMALL_BYTES
@@ -40,18 +41,26 @@ MAX_DIRECTORIES = 1024  # of one cut; further ones change file by file
 
 
 class JobRenames:
-    """The last recorded rename from and to each key, and the keys whose file has come by link(2)."""
+    """The last recorded rename from and to each key, and the keys whose file has come by link(2).
+
+    *deleted_with*: for each deleted file, all that its process has deleted in a row.
+    """
 
     def __init__(self) -> None:
         self.out_of: dict[str, Write] = {}
         self.into: dict[str, Write] = {}
         self.linked: set[str] = set()
+        self.deleted_with: dict[str, list[str]] = {}
         self.rank: dict[str, int] = {}  # of the renames in `out_of`; their times can be equal
 
     async def read(self, writers: KnownWriters) -> None:
         writes: list[Write] = []
         async for writer in in_slices(filter(None, map(writers.get, writers.ids()))):
             writes += (one for one in writer.writes if one.kind in (Kind.MOVE, Kind.LINK))
+            for kind, row in groupby(writer.writes, lambda one: one.kind):
+                if kind is Kind.DELETE:
+                    keys = [one.key for one in row if not one.key.endswith("/")]
+                    self.deleted_with.update(dict.fromkeys(keys, keys))
         async for rank, write in in_slices(enumerate(sorted(writes, key=lambda one: one.began_ns))):
             is_link = write.kind is Kind.LINK or write.source in self.linked
             (self.linked.add if is_link else self.linked.discard)(write.key)
@@ -271,7 +280,9 @@ class MovePlanner:
             return
         self._seen.add(key)
         old, is_exchanged = self._objects.get(key), self._job.is_exchanged(key)
-        heir = self._arrivals.get(self._number_of(old.ino)) if old and not is_exchanged else None
+        heir = self._arrivals.get(self._number_of(old.ino)) if old else None
+        if is_exchanged and key in self._job.into:
+            heir = None  # last/ changes first, and in one step
         if heir and heir.key != key and not self._is_recycled(heir.key):
             self._placing.add(key)
             await self._place(heir.key)  # `mv last prev` comes before `mv tmp last`
@@ -311,14 +322,16 @@ class MovePlanner:
             if not stale and await self._rename_directory(source.key, key, at_ns, replaced):
                 return
             # The new directory has links to these files, so the two must not be visible together.
-            if stale and (not self._is_refilled(source.key) or 0 < len(unstored) < len(files)):
+            is_linked = len(unstored) < len(files) and (unstored or (is_exchanged and renamed))
+            if stale and (is_linked or not self._is_refilled(source.key)):
                 self._add(MoveGroup(at_ns, [self._discard(source.key, source.key, stale)]))
-            at_ns += not unstored
+            at_ns += not (unstored or (is_exchanged and renamed))
         elif not (renamed or old):
             if (due_ns := self._time_of_new(top, contents)) is None:
                 return
             at_ns = due_ns
-        await self._make_directory(key, at_ns, replaced, renamed.source if renamed else "")
+        temporary = renamed.source if renamed and not is_exchanged else ""
+        await self._make_directory(key, at_ns, replaced, temporary)
 
     def _time_of_new(self, top: Difference, contents: list[Difference]) -> int | None:
         """Returns when a directory appears that the job has filled in its place. None: no single time is right."""
@@ -392,6 +405,7 @@ class MovePlanner:
         if (
             renamed
             and renamed.key != move.source
+            and not self._job.is_exchanged(key)
             and await self._make_way(renamed.key, key, renamed.began_ns)
         ):
             discard = self._discard(key, renamed.key, rows)
@@ -492,6 +506,8 @@ class MovePlanner:
         if is_refilled and is_recorded:
             return True
         if key in self._job.linked or row.names or named.overlaps(row.key):
+            if row.names and key not in self._job.linked and row.size <= SMALL_BYTES:
+                self.copies.append(key)  # the next latest.tmp must not overwrite `latest`
             return False
         if last_name(row.key) == last_name(key) and not is_recorded:
             folder = self._objects.get(parent_of(row.key))
@@ -516,17 +532,35 @@ class MovePlanner:
                 return
             if not await self._store.has_exactly(key, [old]):
                 return
-            self.lost.append(old)
-        replaces = old.etag if old else ABSENT
-        is_freed = key in self._job.into and not self._job.is_replaced(key)
-        if replaces and is_freed and self._is_refilled(row.key) and self._may_hide:
-            # After `rm prev.*`, the job has never shown backups of two saves.
-            hidden = self._store.hidden_name(key, "old").rstrip("/")
-            self._add(MoveGroup(began_ns - 1, [Move(key, hidden, ("",), etags=(replaces,))]))
-            replaces = ABSENT
-        move = Move(row.key, key, ("",), etags=(row.etag,), replaces=replaces)
+            is_freed = key in self._job.into and not self._job.is_replaced(key)
+            if is_freed and self._may_hide:
+                # After `rm prev.*`, the job has never shown backups of two saves.
+                is_rewritten = self._is_refilled(row.key)
+                await self._discard_files(key, old, (began_ns if is_rewritten else at_ns) - 1)
+                old = None
+            else:
+                self.lost.append(old)
+        move = Move(row.key, key, ("",), etags=(row.etag,), replaces=old.etag if old else ABSENT)
         self._add(MoveGroup(at_ns, [move]))
         self._note_rename(row.key, key, [row])
+
+    async def _discard_files(self, key: str, old: StoredObject, at_ns: int) -> None:
+        """Removes an object, and the others whose files the job has deleted in a row with its own."""
+        rows = [old]
+        for other in dict.fromkeys(self._job.deleted_with.get(key, ())):
+            row = self._objects.get(other) if other != key else None
+            if row is None or self._is_moved(other) or not self._is_leaving(row):
+                continue
+            if other not in self.changes and self._store.is_staying(other):
+                continue
+            is_deleted = not self._transfer.paths.current_keys(row.ino)
+            if is_deleted and await self._store.has_exactly(other, [row]):
+                rows.append(row)
+        for row in rows:
+            hidden = self._store.hidden_name(row.key, "old").rstrip("/")
+            self._add(MoveGroup(at_ns, [Move(row.key, hidden, ("",), etags=(row.etag,))]))
+            self.lost.append(row)
+            self._vacate(row)
 
     async def _rotate_unstored(self, keys: list[str]) -> None:
         """Frees the names that the job has freed before its save, although the cut lacks the files that had them.

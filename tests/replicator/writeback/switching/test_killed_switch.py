@@ -292,18 +292,8 @@ def test_job_resumes_from_each_state_of_the_directory(tmp_path, kind, seed):
     check_plain_directory(SavingHabit(kind, seed, **plain), tmp_path)
 
 
-SYNCED_FAULTS = {
-    "exchange": "both directories are stored, and their files are linked one by one",
-    "pointer": "latest.tmp is stored, and gets its final name by a link",
-    "rotate": "the renames reach the store before the deletion of the old backups",
-    "short backup": "a synced shard arrives beside the old ones, which the job has renamed",
-}
-
-
-@pytest.mark.parametrize("kind", mostly_long(KINDS, "swap", "remove first"))
-def test_job_that_waits_for_each_file_resumes_from_each_state(request, tmp_path, kind):
-    if reason := SYNCED_FAULTS.get(kind):
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+@pytest.mark.parametrize("kind", mostly_long(KINDS, "swap", "remove first", "rotate"))
+def test_job_that_waits_for_each_file_resumes_from_each_state(tmp_path, kind):
     habit = SavingHabit(kind, 1, nodes=1, pauses_in_save=False, syncs=True, fsync="safe")
     check_plain_directory(habit, tmp_path)
 
