@@ -462,8 +462,11 @@ class Writing:
             due_s = trio.current_time() + HEIR_POLL_S
             self._openers[ino] = _Openers(file.openers, 0, self._open_files.stamp(ino), due_s)
 
-    async def watch_heirs(self) -> None:
-        """Finishes the files that only heirs have open, until cancelled. Needs `note_opener` and `note_close`."""
+    async def watch_heirs(self, on_still_open: Callable[[int], None]) -> None:
+        """Finishes the files that only heirs have open, until cancelled. Needs `note_opener` and `note_close`.
+
+        *on_still_open* gets each file of which the only opener has closed just a duplicate.
+        """
         saved = self._index.note(OPENERS_NOTE) or msgspec.msgpack.encode({})
         while True:
             if not self._openers:
@@ -482,11 +485,13 @@ class Writing:
             now_s = trio.current_time()
             if due := {ino: file for ino, file in self._openers.items() if file.due_s <= now_s}:
                 try:
-                    await self._examine(due)
+                    await self._examine(due, on_still_open)
                 except OSError as error:  # no descriptor is left
                     log.debug("cannot find out who has files open: %s", error)
 
-    async def _examine(self, files: dict[int, _Openers]) -> None:
+    async def _examine(
+        self, files: dict[int, _Openers], on_still_open: Callable[[int], None]
+    ) -> None:
         openers = {pid for file in files.values() for pid in file.openers}
         holdings = await run_in_thread(holdings_by_process, openers, abandon_on_cancel=True)
         of_heirs: dict[bool, Holdings] = {}
@@ -497,6 +502,8 @@ class Writing:
             number = int(self._index.node_ids.ino(ino))
             is_open = any(number in holdings[pid].opened for pid in file.openers)
             is_mapped = any(number in holdings[pid].mapped for pid in file.openers)
+            if is_open and len(file.openers) == 1 and self._openers.get(ino) is file:
+                on_still_open(ino)
             if not is_open and not is_mapped:
                 # a child may have it as its output, or mapped
                 may_map = self._open_files.may_be_mapped(ino)

@@ -302,6 +302,11 @@ class Journal:
         elif write is not None and self._may_be_of_save(process, write):
             self._share(process)
 
+    def hurry(self, entry: EntryId) -> None:
+        """Sends an entry although no transaction follows."""
+        if self.has_saved(entry[0]):
+            self.outdated.add(_name_of(*entry))
+
     def entries_of(self, number: int) -> list[tuple[EntryId, Write]]:
         writes = self._processes[number].writes if number in self._processes else {}
         return [((number, serial), write) for serial, write in writes.items()]
@@ -467,6 +472,16 @@ def decode_row(name: str, value: bytes | None) -> tuple[int, int, Writer | Write
     if serial:
         return number, serial, msgspec.msgpack.decode(value, type=Write)
     return number, serial, msgspec.msgpack.decode(value, type=Writer)
+
+
+def open_inodes_in(index: Index) -> set[InodeNumber]:
+    """Returns the files that the recorded processes of an arena have not closed."""
+    inos = set()
+    for (value,) in index.db.execute("SELECT value FROM note WHERE key GLOB ?", (NOTE + "*/?*",)):
+        with contextlib.suppress(msgspec.MsgspecError):
+            write = msgspec.msgpack.decode(value, type=Write)
+            inos.update([write.ino] * write.is_open)
+    return inos
 
 
 def _worth_keeping(writes: list[Write]) -> list[Write]:

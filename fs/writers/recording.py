@@ -136,6 +136,15 @@ class OpenEntries:
         elif node in self._entries:
             self._filling.add(node)
 
+    def note_still_open(self, node: int) -> None:
+        """Takes a close back. For `cat > last.pt`, a shell opens the file, duplicates the descriptor, and closes it."""
+        entry = self._entries.get(node)
+        write = entry and self.journal.get(entry)
+        # np.memmap keeps a duplicate for as long as its mapping, also of a finished file.
+        if entry and write and not (write.is_open or self._open_files.may_be_mapped(node)):
+            self.journal.set(entry, replace(write, is_open=True, size=0))
+            self.journal.hurry(entry)
+
     def _end_unused(self, node: int, *, is_by_death: bool) -> bool:
         """Ends an entry as of its last close, if nothing was written since. Returns whether it has done that."""
         entry, stamp = self._entries.get(node), self._open_files.stamp(node)

@@ -38,6 +38,7 @@ from fs.storage.directory.attributes import is_plain
 from fs.storage.manifests import ListedFile, Manifest, read_record
 from fs.storage.object_metadata import parse_metadata
 from fs.types import InodeNumber
+from fs.writers.journal import open_inodes_in
 from fs.writers.writes import role_in_job
 from replicator.saves.cluster.held_names import read_names
 from replicator.saves.keeper import FOLLOWED, NOTES
@@ -265,8 +266,15 @@ class LeftoverFiles:
 
     def keys_of(self, contents: LeftVersion) -> list[str]:
         """Returns the paths that a version gets in a folder of unsaved files."""
-        is_partial = contents.version is None and not self._is_output(contents)
-        return [key + PARTIAL * is_partial for key in contents.keys]
+        is_open = self._index.node_ids.ino(contents.node) in self._open_inodes
+        is_partial = contents.version is None or (is_open and not contents.is_retired)
+        suffix = PARTIAL * (is_partial and not self._is_output(contents))
+        return [key + suffix for key in contents.keys]
+
+    @functools.cached_property
+    def _open_inodes(self) -> set[InodeNumber]:
+        """Such a file can have a version, because its writer has closed a duplicate of the descriptor."""
+        return open_inodes_in(self._index)
 
     def _name(self, contents: LeftVersion) -> None:
         path, top = contents.paths[0], self._arena / UNSAVED

@@ -19,6 +19,7 @@ from tests.mount.run.leftovers.test_leftovers import (
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_directory_is_truth import TOOLS, bare, killed, over, start_all
 from tests.support import harness
+from tests.support.faults import STOPPED_TIMERS
 
 pytestmark = [pytest.mark.mount, pytest.mark.services, pytest.mark.long]
 CD = f'{TOOLS}cd "$CKPTFS_DIR"; '
@@ -89,17 +90,25 @@ def test_new_experiment_keeps_the_only_copy_of_the_archived_one(site):
     assert (subprocess.call(words), "3" in in_ram(site)) == (0, True)
 
 
+AT_ONCE = "exec 5> last.pt; echo torn >&5"
+
+
 @pytest.mark.parametrize(
     "torn",
     [
         "(echo torn; await never) | dd bs=5 of=last.pt & until grep -q torn last.pt; do sleep 0.1; done",
+        f"{AT_ONCE}; sleep 2",
         pytest.param(
-            "exec 5> last.pt; echo torn >&5",
-            marks=pytest.mark.xfail(strict=True, reason="the close of a duplicate makes a version"),
+            AT_ONCE,
+            marks=pytest.mark.xfail(
+                strict=True, reason="a closed duplicate shows only after 0.2 s"
+            ),
         ),
     ],
 )
-def test_rescued_file_is_the_whole_save(site, torn):
+def test_rescued_file_is_the_whole_save(site, torn, monkeypatch):
+    if torn == AT_ONCE:
+        monkeypatch.setenv(STOPPED_TIMERS, "fs.posix.writing.HEIR_POLL_S")
     save = "yes {} | head -c 2000000 > last.pt; ".format
     script = f"{save(1)}{STORE}; {save(2)}{STORE}; {save(3)}sleep 6; "
     kill_when_ready(over(site, f"{script}{torn}; echo ready; await never"))
@@ -107,6 +116,16 @@ def test_rescued_file_is_the_whole_save(site, torn):
     (task := over(site, "true")).succeeds()
     subprocess.check_call(printed(task))
     assert {path.stat().st_size for path in site.store.rglob("last.pt")} == {2000000}
+
+
+@pytest.mark.parametrize(
+    "torn", ["exec 5> last.bin; echo torn >&5;", "{ echo torn; await never; } | cat > last.bin &"]
+)
+def test_redirected_save_is_undone_after_a_kill(site, torn):
+    save = "yes {} | head -c 2000000 > last.bin; ".format
+    script = f"{save(1)}{STORE}; {save(2)}{STORE}; sleep 3; {torn} sleep 2"
+    kill_when_ready(over(site, f"{script}; echo ready; await never"))
+    assert "resumed 2\n" in over(site, "echo resumed $(head -1 last.bin)").succeeds()
 
 
 def test_printed_upload_keeps_the_commit_rule(site):
