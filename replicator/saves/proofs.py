@@ -17,7 +17,8 @@ from fs.checkpoints.save import DELETED, UNSEEN, Save
 from fs.checkpoints.vocabulary import is_named_like_marker
 from fs.metadata.paths import directory_of
 from fs.storage.manifests import Manifest
-from fs.writers.writes import Writer, role_in_job
+from fs.writers.bursts import under_final_names
+from fs.writers.writes import Kind, Writer, role_in_job
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.saves.evidence.deaths import Deaths
 from replicator.saves.evidence.late_parts import other_parts
@@ -40,10 +41,12 @@ class Proofs:
         self._deaths = deaths
 
     def review(self, series: KeptSeries) -> None:
-        """Renews the doubts of a series that was just judged. A checkpoint without one gets none again."""
+        """Renews the doubts of a series that was just judged. Only its state.json can give a checkpoint a new one."""
         for save in series.history.current.values():
             if save.written and (save.doubt or save.checkpoint is None or not save.is_complete):
                 save.doubt = self._doubt_about(series, save)
+            elif save.written:
+                save.doubt = self._doubt_about_state(save)
             if save.is_complete and save.checkpoint and save.checkpoint.doubt != save.doubt:
                 save.checkpoint = replace(save.checkpoint, doubt=save.doubt)
 
@@ -75,6 +78,8 @@ class Proofs:
             key = self._older_part(series, save, before)
             if key and role_in_job(key) in map(role_in_job, save.written):
                 return f"it has less than the save before, which has {key}"
+        if doubt := self._doubt_about_state(save):
+            return doubt
         if has_ended_well or (save.is_complete and (before or save.pointers or save.markers())):
             return ""
         # A first save has nothing to be compared with. A wait after the death of its job knows nothing about it.
@@ -88,6 +93,15 @@ class Proofs:
         if not all(map(self._deaths.is_running, unfinished)):
             return INTERRUPTED
         return UNFINISHED if unfinished and not has_paused else ""
+
+    def _doubt_about_state(self, save: Save) -> str:
+        """Returns a doubt if the job writes a state.json with each undeclared save, and it is ahead or behind now."""
+        weights = [] if save.label or save.is_committed else save.data()
+        weights = [file for file in weights if not is_best(file.key)][-1:]
+        for writer in self._book.writers.authors(weights):
+            if not writer.has_ended_well and (key := _state_out_of_step(writer, weights[0].key)):
+                return f"{key} may be of another step"
+        return ""
 
     def _older_part(self, series: KeptSeries, save: Save, before: Save) -> str:
         """Returns a file of rank_2/, if that was saved with *before* and not with its successor."""
@@ -158,6 +172,27 @@ class Proofs:
         for directory in sorted(set(map(directory_of, needed))):
             needed -= {entry.key for entry in await self._names.entries(directory)}
         return min(needed) + DELETED if needed else manifest.doubt
+
+
+def _state_out_of_step(writer: Writer, weights: str) -> str:
+    """Returns a small file that has come once with each of the last versions of some weights, and now differs."""
+    files = [one for one in under_final_names(writer.writes) if one.kind is Kind.FILE]
+    saves = [one for one in files if one.key == weights][-3:]
+    states = {one.key for one in files if not one.is_data and _may_be_needed(one.key)}
+    for key in sorted(states) if len(saves) > 1 else ():
+        times_ns = [one.began_ns for one in files if one.key == key]
+        has_come = times_ns[-1] > saves[-1].began_ns
+        for old, new in itertools.pairwise(saves):
+            between_ns = [at_ns for at_ns in times_ns if old.began_ns < at_ns < new.began_ns]
+            if len(between_ns) != 1:
+                break  # it has a pace of its own
+            # A version belongs to the nearer save. One that ends a save must have come since the last weights.
+            ends_save = between_ns[0] - old.ended_ns < new.began_ns - between_ns[0]
+            if ends_save == has_come:
+                break
+        else:
+            return key
+    return ""
 
 
 def _lists(manifest: Manifest, file: SavedFile) -> bool:

@@ -59,7 +59,6 @@ STORIES = {
     " epoch_1.pt latest=epoch_1.pt 10s | -step_3.pt step_5.pt... !kill",
     "a second save under a temporary name": "w.pt.tmp w.pt.tmp>step_1.pt 90s | -step_1.pt +w.pt.tmp !kill",
     "a deletion without a second save": "w.pt.tmp w.pt.tmp>step_1.pt 90s -step_1.pt | +x.pt.tmp !kill",
-    "a late state after a best model": f"{saves('a.pt best.pt 3s state.json', pause_s=30)} | a.pt best.pt... !kill",
     "a state beside an export": f"{saves('state.json 3s a.pt', pause_s=30)} | state.json +export.pt 3s a.pt... !kill",
     "a pointer inside the next save": f"{saves('step_#/a.pt latest=step_#')} step_4/a.pt 10s"
     " | step_5/a.pt... 1s +latest=step_4 1s !kill",
@@ -111,11 +110,7 @@ FIRST_POINTER = "a pointer that comes first only once"
 @pytest.mark.parametrize(
     "name", [name for name in STORIES if name not in (FIRST_POINTER, FIRST_DELETION)]
 )
-def test_a_recovery_returns_to_the_cut_before_the_save(name, options, request):
-    if name == "a late state after a best model":
-        reason = "as without ckptfs, a.pt is ahead of state.json, and `status` does not notice"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
+def test_a_recovery_returns_to_the_cut_before_the_save(name, options):
     async def story(cluster):
         nodes = [await cluster.add() for _ in range(1 if options else 2)]
         job = Story(cluster, *nodes)
@@ -137,6 +132,35 @@ def test_a_recovery_returns_to_the_cut_before_the_save(name, options, request):
 @pytest.mark.parametrize("name", DOUBTED)
 def test_a_rollback_returns_to_the_cut_before_a_doubted_save(name, place):
     play_doubted(DOUBTED[name], place)
+
+
+@pytest.mark.parametrize(
+    "options", [ALONE, pytest.param({}, marks=pytest.mark.long)], ids=["a store", "replicas"]
+)
+@pytest.mark.parametrize(
+    ("save", "end", "is_in_step"),
+    [
+        ("a.pt best.pt 3s state.json", "a.pt best.pt... !kill", False),
+        ("a.pt 3s state.json", "a.pt !kill", False),
+        ("a.pt 3s state.json", "a.pt 3s state.json !kill", True),
+        ("a.pt 3s state.json", "a.pt !0", True),
+        ("state.json 3s a.pt", "state.json !kill", False),
+        ("state.json 3s a.pt", "state.json 3s a.pt !kill", True),
+    ],
+)
+def test_status_doubts_a_state_of_another_step(save, end, is_in_step, options):
+    """Only a habit ties state.json to the weights, so both stay, as without ckptfs."""
+
+    async def story(cluster):
+        nodes = [await cluster.add() for _ in range(1 if options else 2)]
+        await Story(cluster, *nodes).play(f"{saves(save, pause_s=30)} {end} 20s")
+        doubt = "" if is_in_step else "run/state.json may be of another step"
+        assert (await status_of(nodes[0], "run")).unproven == doubt
+        if options:
+            await nodes[0].umount()
+            assert (await status_of(await cluster.add(), "run")).unproven == doubt
+
+    run(story, **options)
 
 
 @pytest.mark.parametrize("options", [ALONE, pytest.param({}, marks=pytest.mark.long)])
