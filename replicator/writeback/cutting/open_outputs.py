@@ -100,6 +100,14 @@ class OpenOutputs:
             for found in filter(None, map(differences.at, differences.synced - {alone.key}))
         )
 
+    def would_pass_rename(self, alone: Difference) -> bool:
+        """Returns whether a file that goes beside the rounds would pass the rename of a stored one."""
+        differences, keys_of = self._differences, self.transfer.paths.current_keys
+        newest = itertools.islice(reversed(differences.units.get(alone.unit, {}).values()), SAMPLES)
+        left = (one.old for one in newest if one.old and not one.new)
+        new_keys = (key for old in left if old.uid == _attr(alone).uid for key in keys_of(old.ino))
+        return any(differences.at(key) and key not in differences.decisions for key in new_keys)
+
     # times
 
     def is_due(self, found: Difference) -> bool:

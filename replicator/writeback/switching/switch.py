@@ -466,7 +466,10 @@ class Switch:
     ) -> Intent | None:
         """Returns the intent of some steps; None if it is needless or impossible."""
         plans = [step for step in steps if isinstance(step, Plan)]
-        if not _needs_intent(len(self._moves), plans, len(later)):
+        logs = (found for plan in plans for found in plan.uploads if is_plain_log(found))
+        if not _needs_intent(
+            len(self._moves), plans, len(later) + sum(map(self._is_renamed, logs))
+        ):
             return None
         moves, changes = list[Move](), list[NameChange]()
         named = {found.key for plan in plans for found in plan.uploads} | self._moving.keys()

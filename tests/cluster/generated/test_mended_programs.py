@@ -13,14 +13,14 @@ CASES = {
     "a backup after a synced file": (5107, "all", "store"),
     "a marker inside a synced file": (5234, "all", "store"),
 }
-MOVED = "in about one order of events out of twelve, the recovery moves the whole result aside"
-KNOWN = {"a result whose predecessor was deleted": pytest.mark.xfail(strict=True, reason=MOVED)}
+# It has failed in about one order of events out of twelve.
+ORDERS = {"a result whose predecessor was deleted": range(40)}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [pytest.param(one, marks=KNOWN.get(one, ())) for one in CASES])
+@pytest.mark.parametrize("name", CASES)
 def test_the_next_job_finds_all_synced_bytes(name):
     seed, lose, place = CASES[name]
     site = Circumstances.of(seed, lose=lose)
-    for order in range(200) if name in KNOWN else [seed]:
+    for order in ORDERS.get(name, [seed]):
         assert place not in faults_among(simulate(Program(seed), site, order=order))
