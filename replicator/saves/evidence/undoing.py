@@ -12,6 +12,7 @@ from fs.checkpoints.records import Restoration, SavedFile, WholeSave
 from fs.checkpoints.save import SaveVerdict
 from fs.checkpoints.vocabulary import is_tracker
 from fs.metadata.paths import directory_of
+from fs.metadata.usage import FileUse
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.writers.bursts import Burst, saves_of, under_final_names
 from fs.writers.writes import NODE_LOST, SECOND_NS, Kind, Write, role_in_job
@@ -175,7 +176,12 @@ class LastSaves:
             return facts._replace(lost=lost)
         left_open = (one for writer in job.writers for one in writer.writes[-1:] if one.is_open)
         files |= await self._files_of(write for write in left_open if write.is_data)
-        closed = {write: file for write, file in files.items() if write.size or not write.is_open}
+        # A job may sync its weights, and never close them. Their format can then show that they are whole.
+        closed = {
+            write: file
+            for write, file in files.items()
+            if write.size or not write.is_open or FileUse.SYNCED in self._names.usage_of(file)
+        }
         return facts._replace(lost=lost, verdicts=await self._verdicts(series, job, closed))
 
     def _has_not_happened(self, write: Write) -> bool:

@@ -11,19 +11,16 @@ pytestmark = pytest.mark.slow
 DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265, MOVING_SEEDS, 20_005
 RARE_SEEDS = 498, 857, 886, 991, 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
 RARE_SEEDS += 7027, 7042, 7371
+MENDED_SEEDS = 829, 4960, 4986, 7279, 7342, 10054
 FAULTS = {
     **dict.fromkeys(
-        (668, 829, 4635, 5638),
+        (668, 4635, 5638),
         "inside a switch, a rename that was not synced is late; the old name has the bytes",
     ),
-    4960: "a new mount sets a synced save aside, and says so",
-    4986: "a first save is lost before its copy, and gives EIO",
-    7279: "the newest checkpoint of a rotation passes the one that it replaces",
-    7342: "a recovery takes results in a numbered directory for parts of the save, and says so",
     10003: "inside a switch, a new file passes an msync of one that is named like a checkpoint",
-    10054: "lines of a log pass a synced file that is named like a checkpoint",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
+SEEDS |= {*MENDED_SEEDS}
 SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40), *range(MOVING_SEEDS, MOVING_SEEDS + 50)}
 
 
@@ -36,7 +33,8 @@ def case(seed):
 
 @pytest.mark.parametrize("seed", list(map(case, sorted(SEEDS))))
 def test_synced_bytes_survive_with_any_later_change(seed):
-    for order in range(10) if seed in FAULTS else [seed]:  # a fault need not show in every order
+    # A fault need not show in every order.
+    for order in range(10) if seed in (*FAULTS, *MENDED_SEEDS) else [seed]:
         assert not faults_among(simulate(Program(seed), Circumstances.of(seed), order=order))
 
 
