@@ -86,15 +86,11 @@ def test_killed_data_loader_takes_no_async_save_along(account, method, lane):
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="a resumed trainer's small state is in no save of its workers",
-)
 @pytest.mark.parametrize("method", METHODS)
 def test_state_of_a_resumed_trainer_goes_back_too(account, method):
     train = f"python3 $SOURCE/tests/support/workloads/saving_workers.py {method} state"
-    output = run_job(account, "direct", f"{train} 2; ! {train} 4 trainer; {train} 0")
+    script = f"{train} 2; ! {train} 4 trainer; {train} 0"
+    output = run_job(account, "direct", script, "--commit model.pt")
     assert re.findall("loaded:.*", output)[-1] == "loaded: 3 3", output
 
 

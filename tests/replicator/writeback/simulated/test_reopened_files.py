@@ -208,11 +208,7 @@ async def save_three_times(job, name, data, *, has_pointer=True):
 @on_one_and_three_nodes
 @in_each_format
 @pytest.mark.parametrize("has_pointer", [only_long(True), False])
-def test_a_reopened_leak_is_safe_within_a_minute(request, tmp_path, nodes, name, data, has_pointer):
-    if has_pointer and nodes == 3 and name == "states.bin":
-        reason = "the keeper gives `latest` to the version before the append, and never to the last"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
-
+def test_a_reopened_leak_is_safe_within_a_minute(tmp_path, nodes, name, data, has_pointer):
     async def story(job):
         await save_three_times(job, name, data, has_pointer=has_pointer)
         await job.sleep(50)
