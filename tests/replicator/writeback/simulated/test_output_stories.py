@@ -10,6 +10,7 @@ from tests.replicator.replicas.simulated.test_lost_versions import read, start
 from tests.replicator.replicas.simulated.test_sync_order import LARGE, SLOW, lose
 from tests.replicator.writeback.simulated.test_open_outputs import FULL, NEW, archive, noise, play
 from tests.support.virtual.cluster import run
+from tests.support.virtual.commands import status_of
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.long
@@ -162,6 +163,8 @@ def test_a_stalled_save_is_stored_only_for_a_later_change(request, tmp_path, is_
         node = await job.cluster.add()
         await job.sleep(150)
         if is_mapped and beside == "progress":
+            if not (status := await status_of(node, ".")).unproven and not status.problems:
+                pytest.fail(f"half a save is called safe: {status}")
             reason = "as without ckptfs, half of a mapped file has the size of a whole one"
             request.applymarker(
                 pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError)
