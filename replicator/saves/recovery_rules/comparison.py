@@ -225,9 +225,11 @@ class ComparedSave:
         # The exception that has ended the job has closed step.json.
         is_last = file is self.save.writes[-1] and not is_result(file.key)
         is_last = is_last and self.first_end.has_died and self.has_ended_in_time
-        if not file.size and usual_size and not self._may_be_empty(file):
-            return FileVerdict("it is empty", is_last or file.role in self.save.large_roles)
         verdict = verdicts.get(file, FileVerdict())
+        # A synced file has no size in the record until the news of its close arrives.
+        is_empty = not (file.size or (file.is_open and verdict.is_whole))
+        if is_empty and usual_size and not self._may_be_empty(file):
+            return FileVerdict("it is empty", is_last or file.role in self.save.large_roles)
         if not verdict.problem:
             return verdict
         for model in self.earlier[-1].files.values() if self.earlier else ():
