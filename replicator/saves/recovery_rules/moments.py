@@ -162,6 +162,8 @@ class Moment:
                 raise NoMoment(f"{key} may have ended the save before, and would be undone too")
             if key in self._chatty or not last or last[-1].replaced_ns is None or last[-1].is_open:
                 continue
+            if any(key in save.ends for save in saves):
+                continue  # the save that returns has its own meta.json
             low_ns, high_ns = pauses[-1]
             may_be_end = last[0].began_ns - low_ns < max(2 * DUE_NS, (high_ns - low_ns) / 3)
             is_declared = declared.issuperset(last) and not may_be_end
@@ -183,6 +185,9 @@ class Moment:
             early = sum(one.began_ns < spans[0][0] for one in own)
             is_whole_story = len(spans) > 1 and own[0].replaced_ns is None
             count = _count_opening(alike, early if is_whole_story else None)
+            is_late = last[0].began_ns - low_ns > SECOND_NS and declared.issuperset(own)
+            if is_late and count is not None and count < early == len(last):
+                count = None  # only the pauses speak against the declaration
             if count is not None:
                 self._divide(last, len(last) - count)
             elif len(last) == CHATTY or not (len(spans) > 1 or self._is_state(last[0])):

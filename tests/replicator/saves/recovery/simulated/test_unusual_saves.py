@@ -100,7 +100,9 @@ WITH_COMMIT = {
     "a loaded model is the final one": f"model.pt !0 9s <model.pt 9s {saves(COMMITTED)} model.pt 10s !1",
     "a second phase": f"{saves(COMMITTED)} {saves('ft/a.pt ft/b.pt')} | ft/a.pt ft/b.pt... !kill",
     "a stripped optimizer": f"{PAIR} meta.json 9s -optim.pt 10s !1",
-    "a very early state": f"{saves('state.json 40s a.pt meta.json', pause_s=5)} | state.json 40s a.pt... !kill",
+    # The job may as well write state.json at its start, and 5 s after each commit.
+    "a very early state": f"{saves('state.json 40s a.pt meta.json', pause_s=5)} state.json 40s a.pt... | !kill",
+    "an early state": f"{saves('state.json 40s a.pt meta.json', pause_s=60)} | state.json 40s a.pt... !kill",
     "a state that is written twice": f"{saves('state.json a.pt state.json meta.json')} | state.json a.pt... !kill",
     "a rank reads the weights of another": f"{saves(READER)} | actor.pt 1s !kill 1:!kill",
     "both have written": f"{saves(READER)} | actor.pt 1:critic.pt 1s !kill 1:!kill",
