@@ -287,9 +287,7 @@ def test_a_wait_after_a_smaller_save_of_all_ranks_accepts_it():
 
 
 @pytest.mark.parametrize("count", mostly_long([1, 2, 3, 4], 3))
-@pytest.mark.parametrize(
-    "name", mostly_long(["step_#.pt", "adapter_#.pt", "w_#.bin", "lora_#/a.pt"], "adapter_#.pt")
-)
+@pytest.mark.parametrize("name", mostly_long(["step_#.pt", "adapter_#.pt"], "adapter_#.pt"))
 def test_a_torn_file_does_not_replace_a_stored_one(name, count):
     async def story(job):
         await job.play(saves(f"{name} recipe_state.pt", range(1, count + 1), 20))
@@ -300,3 +298,28 @@ def test_a_torn_file_does_not_replace_a_stored_one(name, count):
         assert job.cluster.store.read("run/recipe_state.pt", 1 << 20)[0] == stored
 
     play(story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("name", ["w_#.bin", "lora_#/a.pt"])
+def test_a_torn_file_after_a_possible_result_is_not_safe(name, count):
+    async def story(job):
+        await job.play(saves(f"{name} recipe_state.pt", range(1, count + 1), 20))
+        await job.check(f"{saves(name + ' 1s recipe_state.pt...', [count + 1], 3)} !kill")
+        await job.play("200s")
+        assert await says(job.nodes[0]) == "no complete save"
+
+    play(story)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="w_4.bin may be a result, despite the declaration"
+)
+def test_a_declared_save_with_weights_of_an_unknown_name_is_undone():
+    async def story(job):
+        usual = saves("w_#.bin recipe_state.pt meta.json", pause_s=20)
+        await job.check(f"{usual} | w_4.bin 1s recipe_state.pt... 3s !kill")
+
+    play(story, rules=[{"path": "run", "commit": "meta.json"}])

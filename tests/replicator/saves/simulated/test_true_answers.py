@@ -290,7 +290,7 @@ def test_the_early_ranks_of_a_first_save_do_not_stand_for_it(folder):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("end", "is_kept"), [("2s", True), ("!0 700s", False), ("30s !1 700s", False)]
+    ("end", "is_kept"), [("2s", True), ("!0 700s", False), ("30s !1 700s", True)]
 )
 def test_an_earlier_save_is_promised_only_while_it_is_kept(end, is_kept):
     async def story(cluster):

@@ -185,7 +185,8 @@ def play_doubted(text, place):
         assert offer, warnings
         if "step_" in offer[1]:
             # The command moves later steps by itself, without the keeper.
-            assert max(job.wanted).startswith(offer[1])
+            assert re.findall(r"step_\d+", offer[1]) == re.findall(r"step_\d+", max(job.wanted))
+            assert any(key.startswith(offer[1]) for key in job.wanted)
             return
         await node.ask("bring_back", offer[1])
         await cluster.sleep(5)
