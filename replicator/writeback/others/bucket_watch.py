@@ -268,6 +268,9 @@ class BucketWatch:
         files = (change.row for change in changes if not change.key.endswith("/"))
         await self._check.check(list(filter(None, files)), repairs=False)
         await self._repair(changes, missed_before)
+        # A retained object has no name that could follow its deletion. This drops its record.
+        missing = (change.row for change in changes if change.listed is None)
+        await self._check.check([row for row in missing if row and self._is_retained(row)])
 
         deleted = (change.key for change in changes if change.listed is None)
         emptied = {above for key in deleted for above in prefixes_above(key.removesuffix("/"))}
@@ -290,6 +293,11 @@ class BucketWatch:
         if not any(change.has_new_contents and change.id in self._failed for change in changes):
             await self.copies.settle(listing)
         return bool(followed)
+
+    def _is_retained(self, row: StoredObject) -> bool:
+        if row.is_foreign or self._transfer.paths.find(row.key) is not None:
+            return False
+        return not self._book.is_kept(self._transfer.index.version_id(row.ino, row.version))
 
     def _may_repair(self, change: ListedChange) -> bool:
         return change.listed is None and bool(change.row and self._check.may_repair(change.row))
