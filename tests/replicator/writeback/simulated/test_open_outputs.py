@@ -190,7 +190,8 @@ def test_a_busy_database_is_stored_as_of_one_commit(tmp_path, small_copies, node
                 await job.sleep(20)
                 assert job.stored("latest") == b"step_%d" % step
                 (number,) = set(job.stored("metrics")[::300_000])
-                assert number > 10 * step
+                # On a single mount, each fsync waits 2 s for the store.
+                assert number > (5 if nodes == 1 else 10) * step
             nursery.cancel_scope.cancel()
 
     play(tmp_path, story, nodes)
