@@ -246,7 +246,9 @@ def test_half_a_reopened_file_is_never_safe(tmp_path, nodes, name, data, crashes
             await job.process.kill()
         await job.sleep(100)
         assert "run/global_step4" not in await job.whole_saves()
-        assert job.stored(path) is None
+        # In a cluster, the upload of the closed file may begin before it is opened again.
+        assert job.stored(path) is None or (nodes > 1 and job.is_stored(path))
+        assert job.stored("run/latest") == b"global_step3"
         assert job.is_stored(f"run/global_step3/{name}")
 
     play(story, nodes, tmp_path)
