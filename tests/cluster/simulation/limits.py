@@ -3,9 +3,11 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tests.cluster.simulation.jobs import LAYOUTS, SEVERAL
 from tests.cluster.simulation.trial import (
     FAILED,
     LEAK,
+    MIXTURE,
     STALE,
 )
 
@@ -22,6 +24,12 @@ LIMITS = {
         lambda case: case.speed == "slow, no store",
         {FAILED, LEAK, STALE},
         "false series/slow, no store/frequent/writer/0",
+    ),
+    # A bare directory has the same mixture.
+    "nothing proves that an undeclared job has died between two files": Limit(
+        lambda case: LAYOUTS[case.layout].names == SEVERAL,
+        {MIXTURE},
+        "status file/fast/usual/partition/0",
     ),
 }
 
