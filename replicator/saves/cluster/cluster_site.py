@@ -414,7 +414,8 @@ class ClusterSite:
             having = [self._live[arena] for arena in arenas]
             placement = self._replica_set.of(owner, having, copies, file.size)
             names = () if placement is None else placement.holders
-            arenas |= {self._membership.members[name].arena for name in names}
+            members = self._membership.members  # the owner may have left during this review
+            arenas |= {members[name].arena for name in names if name in members}
         return arenas
 
     @contextlib.asynccontextmanager
