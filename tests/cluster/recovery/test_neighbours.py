@@ -62,7 +62,9 @@ def test_evaluator_database_and_job_survive_the_trainer(nodes, store, tier, sync
             paths = [mount.path / f"numbered/step_{step}/rank_0.pt" for mount in others]
             evaluators.append((step, stack.enter_context(mapping(*paths))))
         with stopped(others):  # so this save and its commit reach no other node
-            train(trainer, 4, synchronous)
+            is_synced = synchronous == "FULL"
+            with pytest.raises(sqlite3.OperationalError) if is_synced else contextlib.nullcontext():
+                train(trainer, 4, synchronous)
             trainer.kill_supervisor()
         for step, read in evaluators:
             assert read() == [zlib.crc32(weights(step, 0, SIZE))] * 2
