@@ -61,8 +61,13 @@ class SilentRanks:
         if closed and known and known.was_away and closed[-1].saved_ns <= known.whole.saved_ns:
             # A recovery has set step_5/ aside while its job lives, and `latest` may still get that name.
             savers = filter(None, (self._book.writers.get(one.id) for one in known.savers))
-            return known if series.deaths or not all(one.ended_ns for one in savers) else None
+            return known if series.deaths or any(map(self._is_running, savers)) else None
         return found.get(closed[-1]) if closed else None
+
+    def _is_running(self, process: Writer) -> bool:
+        """A process on a lost node cannot record its end."""
+        has_left = any(one.inos is None for one in self._site.endings(process.id[0]))
+        return not (process.ended_ns or has_left)
 
     async def _after(
         self, series: KeptSeries, whole: Save, saves: list[Save]
