@@ -7,7 +7,7 @@ from functools import partial
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.judge import FileVerdict
 from fs.checkpoints.kinds import WEIGHTS, kind_of
-from fs.checkpoints.names import without_ranks
+from fs.checkpoints.names import is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave
 from fs.checkpoints.save import SaveVerdict
 from fs.checkpoints.vocabulary import is_tracker
@@ -337,6 +337,7 @@ class LastSaves:
         keys = {*directories, *job.loaded, *(write.key for write in (*writes, *decision.writes))}
         keys |= {file.key for kept in own for file in kept.files()}
         keys |= {lock.key for lock in job.locks}
+        keys |= {w.key for one in job.writers for w in one.writes if w.is_open and is_staged(w.key)}
         changes = under_final_names({write for one in job.writers for write in one.writes})
         changes += (write for _, writes in decision.unproven for write in writes)
         keys |= {write.key for write in changes}

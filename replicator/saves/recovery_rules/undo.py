@@ -15,7 +15,7 @@ from typing import NamedTuple
 from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.learning import is_named_like_state
-from fs.checkpoints.names import has_temporary, without_ranks
+from fs.checkpoints.names import has_temporary, is_staged, without_ranks
 from fs.checkpoints.records import Restoration, SavedFile, WholeSave, replace
 from fs.checkpoints.vocabulary import is_named_like_marker, is_result, is_tracker
 from fs.types import NO_INODE
@@ -574,6 +574,7 @@ class _Undo:
                 del self._restored[key]  # it is back already
         files = tuple(after.values() or self._aside.values())
         locks = self._held_locks(max((file.mtime_ns for file in weights), default=0))
+        locks |= self._staged_on_lost_nodes()
         self._aside |= locks
         aside = self._with_directories()
         if not self._restored and all(entry.key in locks for entry in aside):
@@ -598,6 +599,16 @@ class _Undo:
             is_of_series=kept is not None,
             path_ns=saved.mtime_ns if saved else 0,
         )
+
+    def _staged_on_lost_nodes(self) -> dict[str, SavedFile]:
+        """Returns the optim.tmp that the undone save had open. If it is lost, `ckptfs wait` would never end."""
+        lost = [one for one in self._job.writers if one.status == NODE_LOST]
+        files = (one for one in self._scene.now.values() if is_staged(one.key))
+        return {
+            one.key: one
+            for one in files
+            if one.mtime_ns >= self._moment.at_ns and self._was_left_open(one, lost)
+        }
 
     def _held_locks(self, saved_ns: int) -> dict[str, SavedFile]:
         """Returns the locks that the dead job has set for the undone save, and not for the one of *saved_ns*.
