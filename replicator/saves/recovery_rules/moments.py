@@ -164,8 +164,10 @@ class Moment:
                 continue
             if any(key in save.ends for save in saves):
                 continue  # the save that returns has its own meta.json
-            low_ns, high_ns = pauses[-1]
-            may_be_end = last[0].began_ns - low_ns < max(2 * DUE_NS, (high_ns - low_ns) / 3)
+            low_ns = pauses[-1][0]
+            # Without weights, the death has cut the last pause short.
+            pause_ns = max(high - low for low, high in pauses[-1 if has_weights else -2 :])
+            may_be_end = last[0].began_ns - low_ns < max(2 * DUE_NS, pause_ns / 3)
             is_declared = declared.issuperset(last) and not may_be_end
             if is_declared or self._group_of(key) or self._is_by_product(last[0]):
                 continue
@@ -178,8 +180,8 @@ class Moment:
             ]
             if len(alike) == 1 and len(pauses) > 2 and undone.isdisjoint(last):
                 continue  # it does not come with the saves
-            if not has_weights:  # the death has cut the last pause short
-                if len(alike) == 1 and last[0].began_ns - low_ns < 2 * DUE_NS:
+            if not has_weights:
+                if len(alike) == 1 and may_be_end:
                     raise NoMoment(f"{key} may have ended the save before")
                 alike = alike[:-1] or alike
             early = sum(one.began_ns < spans[0][0] for one in own)

@@ -95,6 +95,8 @@ MENDED = {
     "a torn export takes last/ back": ("copied", 80, 83),
     "an unknown output before a declared save moves": ("outputs", 57, 15),
     "a trial that dies while it deletes gets its save back": ("trials", 69, 17),
+    "a late state counts as the start of the next save": ("early-state", 523, 41),
+    "the first of two late states counts as that start": ("early-state", 751, 32),
 }
 # One kill for each fault that the recovery still has.
 KNOWN_FAULTS = {
