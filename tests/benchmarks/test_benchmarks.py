@@ -168,6 +168,15 @@ def test_databases() -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.services
+def test_syncs() -> None:
+    command = [sys.executable, *"-m tests.benchmarks.syncs --files 5 --rounds 1 --json".split()]
+    rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=500))["rows"]
+    assert [len(row["samples"]) for row in rows] == [2] * 14
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.services
 def test_serial_seconds() -> None:
     command = [sys.executable, *"-m tests.benchmarks.serial --mib 24 --rounds 1".split()]
     output = subprocess.check_output([*command, "--json"], cwd=harness.REPO_ROOT, timeout=500)

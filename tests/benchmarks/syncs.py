@@ -1,0 +1,134 @@
+"""Measures what the waits of fsync and of moves cost, beside the previous release, in turns. Needs root.
+
+Each version has a single mount and a cluster of two, both with a bucket. A save counts from its second round on.
+"""
+
+import contextlib
+import itertools
+import os
+import statistics
+import subprocess
+import sys
+import time
+from collections import defaultdict
+
+import click
+import torch
+import torch.distributed.checkpoint as dcp
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+
+from mount.bench.report import Row
+from mount.console.output import json_option
+from tests.benchmarks.race.lab import Lab
+from tests.benchmarks.rows import print_rows
+from tests.support import harness
+from tests.upgrade.installing import PREVIOUS, code_of
+
+CONTENTS, SYNCS, LONG_AGO_S = os.urandom(4096), 30, 1e9
+
+
+def seconds_of(call, *arguments, **options):
+    began_s = time.monotonic()
+    call(*arguments, **options)
+    return time.monotonic() - began_s
+
+
+def sync_s(paths):
+    """Returns the median time of an fsync after a write to each of *paths*."""
+    samples = []
+    for path in paths:
+        with path.open("ab", 0) as file:
+            file.write(CONTENTS)
+            samples.append(seconds_of(os.fsync, file))
+    return statistics.median(samples)
+
+
+class Saves(TrainerCallback):
+    def on_step_end(self, *arguments, **options):
+        self.began_s = time.monotonic()
+
+    def on_save(self, *arguments, **options):
+        self.stall_s = time.monotonic() - self.began_s
+
+
+def trainer_s(directory):
+    """Returns the stall of the second save of a Trainer."""
+    config = GPT2Config(vocab_size=4096, n_positions=32, n_embd=256, n_layer=4, n_head=1)
+    tokens, saves = torch.arange(8), Saves()
+    arguments = TrainingArguments(
+        output_dir=directory, max_steps=10, save_steps=5, use_cpu=True, disable_tqdm=True
+    )
+    data = [{"input_ids": tokens, "labels": tokens}] * 80
+    with contextlib.redirect_stdout(sys.stderr):
+        Trainer(GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[saves]).train()
+    return saves.stall_s
+
+
+def make_work(files):
+    """Returns the measurements. Each gets its own directory and the number of the round."""
+    source, state = harness.session_base() / "tree", {"weights": torch.rand(16 << 20)}
+    source.mkdir()
+    for path in (source / f"{number}.txt" for number in range(files)):
+        path.write_bytes(CONTENTS)
+        os.utime(path, (LONG_AGO_S, LONG_AGO_S))
+    subprocess.check_call(["tar", "cf", f"{source}.tar", "-C", source, "."])
+
+    def copy_s(home, *command):
+        home.mkdir()
+        return seconds_of(subprocess.check_call, command, cwd=home)
+
+    # The names of the copies must not look like a series.
+    return {
+        "fsync of a new file": lambda at, n: sync_s(at / f"{n}-{k}.txt" for k in range(SYNCS)),
+        "fsync of an appended line": lambda at, n: sync_s([at / "lines.txt"] * SYNCS),
+        "tar x": lambda at, n: copy_s(at / ("x" * (n + 1)), "tar", "xf", f"{source}.tar"),
+        "cp -a": lambda at, n: copy_s(at / ("x" * (n + 1)), "cp", "-a", source, "."),
+        "torch.save": lambda at, n: seconds_of(torch.save, state, at / f"step_{n}.pt"),
+        "dcp.save": lambda at, n: seconds_of(dcp.save, state, checkpoint_id=at / f"step_{n}"),
+        "a save of the Trainer": lambda at, n: trainer_s(at / ("x" * (n + 1))),
+    }
+
+
+def start_site(stack, lab, commit, nodes):
+    """Returns the last of some nodes with a new bucket. Without *nodes*, it is a single mount."""
+    bucket = lab.rgw.new_bucket()
+    for name in nodes or [""]:
+        options = "--durable", f"s3://{bucket}", "--s3-endpoint", lab.endpoint
+        if name:
+            options += "--cluster", f"{lab.etcd.url}/{bucket}", "--node", name
+            options += "--tls", str(lab.certificates / name)
+        mount = harness.Mount.start(
+            "2GiB", extra_args=options, prefix=("env", f"PYTHONPATH={code_of(commit)}"),
+            env=lab.env | {"AWS_CA_BUNDLE": str(lab.authority)},
+        )  # fmt: skip
+        stack.enter_context(contextlib.closing(mount))
+    return mount
+
+
+@click.command(help=__doc__)
+@click.option("--files", default=1000, show_default=True, help="for tar and cp")
+@click.option("--rounds", default=5, show_default=True)
+@json_option
+def main(as_json, files, rounds):
+    rows = defaultdict(lambda: defaultdict(list))
+    versions = {"this version": None, "previous release": PREVIOUS}
+    with contextlib.ExitStack() as stack:
+        stack.callback(harness.close_all)
+        lab, work = Lab(stack), make_work(files)
+        for site, nodes in (("cluster", "ab"), ("single mount", "")):
+            with contextlib.ExitStack() as mounts:
+                turns = [
+                    (key, start_site(mounts, lab, one, nodes)) for key, one in versions.items()
+                ]
+                for (name, measure), number in itertools.product(work.items(), range(rounds + 1)):
+                    for label, mount in turns:
+                        (home := mount.path / name.replace(" ", "-")).mkdir(exist_ok=True)
+                        took_s = measure(home, number)
+                        mount.cli("wait", str(home))
+                        rows[f"{site}: {name}"][label] += [1e3 * took_s] * bool(number)
+                    turns.reverse()
+    print_rows([Row(name, "ms", False, dict(each)) for name, each in rows.items()], as_json)
+
+
+if __name__ == "__main__":
+    main()
