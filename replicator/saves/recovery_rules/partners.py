@@ -11,6 +11,7 @@ Invariants:
 
 import itertools
 import posixpath
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from fs.checkpoints.learning import without_part
@@ -40,7 +41,7 @@ def with_partners(
     began_ns, parents = decision.save.began_ns, {one.id: one for one in others}
     for other in sorted(others, key=lambda one: abs(one.active_ns - began_ns)):
         job = decision.job
-        if not (beside := _changes_in_step(job, decision.save, other)):
+        if not (beside := _changes_in_step(job, decision.save, other, group_of)):
             continue
         theirs = [write for writes in beside.values() for write in writes]
         is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
@@ -78,7 +79,7 @@ def _is_unfinished(partner: Writer, beside: Beside) -> bool:
 # who saves in step
 
 
-def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
+def _changes_in_step(job: WritingJob, save: Burst, other: Writer, group_of: GroupOf) -> Beside:
     """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own."""
     own = [one for one in job.saves if not save.kind or one.kind & save.kind]
     own = [one for one in own if one.ended_ns > other.born_ns]
@@ -116,6 +117,10 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer) -> Beside:
     # Jobs with paces of their own meet at times, but drift.
     drifts_ns = (abs(new - old) for old, new in itertools.pairwise(lags_ns))
     is_usual &= min(drifts_ns, default=0) <= max(SECOND_NS, margin_ns / 3)
+    # A faster job is near to each save, but has made more checkpoints.
+    groups = (group_of(one.key) for one in telling if one.began_ns > own[0].ended_ns)
+    counts = Counter(series for series, _ in {(one.series, one.name) for one in groups if one})
+    is_usual &= max(counts.values(), default=0) <= len(own)
     # A process that has saved again since did not depend on the job.
     until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)
     has_gone_on = any(one.began_ns > until_ns and not one.is_open for one in strays)

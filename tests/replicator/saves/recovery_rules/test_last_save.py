@@ -345,6 +345,18 @@ def test_a_restarted_job_is_no_partner_of_the_dead_one(name, is_partner):
     assert len(with_partners(decision, [other], recognise, replay.now_ns).writes) == 1 + is_partner
 
 
+@pytest.mark.parametrize(("each", "is_partner"), [(1, True), (2, False)])
+def test_a_process_with_more_checkpoints_is_no_partner(each, is_partner):
+    theirs = [" ".join(f"1:b/step_#{one}/model.pt" for one in range(each))] * 3
+    own = [f"a/step_#/model.pt{end}" for end in ("", "", "...")]
+    replay = played(*map(" ".join, zip(theirs, own, strict=True)))
+    writers = {one.id: one for one in replay.end(NODE_LOST, 1).values()}
+    dead, other = (replace(writers[0, one], launchers=("job 7",)) for one in (0, 1))
+    decision = decide(job_of(dead, {dead.id: dead}, recognise), Facts())
+    writes = with_partners(decision, [other], recognise, replay.now_ns).writes
+    assert {one.key.split("/")[1] for one in writes} == {"a", "b" if is_partner else "a"}
+
+
 def test_a_rank_is_no_evaluator_because_its_child_is_one():
     both = "model.pt 1:optim.pt"
     first, second, child = played(both, f"{both} 2:eval.json", "model.pt").end(SIGKILL, 1).values()
