@@ -2,6 +2,7 @@
 
 Invariants:
 - After a reboot, the run directory is as after an unmount, except that it lacks large files which the store has.
+- A copy that a mount has gone on from returns only as an aside (mount.leftovers.rescue).
 - The arenas that a mount has set aside go with it. Those of jobs never do.
 - If the disk does not take the files, they stay in RAM, and the caller gets their names.
 """
@@ -25,7 +26,9 @@ from fs.syscalls import exit_with_parent
 from fs.types import ROOT_INO
 from mount.config import active
 from mount.daemon.supervision import units
+from mount.leftovers.rescue import free_stored
 from mount.leftovers.unmounted import ERRORS, how_to_free, opened
+from mount.lifecycle import unused_aside
 from mount.monitoring import log_format
 from mount.monitoring.system_log import say_lasting
 from mount.pending_uploads import pending_in
@@ -122,11 +125,17 @@ def restore(run: RunDir, on_progress: Callable[[], None], *, sets_aside: bool) -
         if not (is_aside or each.name == run.name) or each.has_data():
             continue
         try:
+            if (is_used := disk_copy.is_used(place)) and not is_aside:
+                name, is_aside = unused_aside(each).name, True
+                disk_copy.rename(each.path, name)
+                each, place = RunDir(name, run.path.parent), place.with_name(name)
             if damaged := _restore_one(each, on_progress):
                 warnings.append(
                     f"{place}: the disk has damaged {len(damaged)} of its files; they give I/O errors, unless they "
                     "have another copy"
                 )
+            if is_used and each.has_data():
+                free_stored(each)  # the status shows its warning
         except (CkptfsError, OSError) as error:
             text = f"cannot load the files that the last stop has left in {place}: {error}"
             if not (is_aside or sets_aside):

@@ -1,5 +1,7 @@
 """Sets the RAM of a node aside whose cluster has lost its store, so that the node can join the new one.
 
+A copy on the disk that a crashed mount had gone on from is treated alike (mount.leftovers.reboots).
+
 Invariants:
 - Only contents that the store has, or has superseded, are freed.
 - The rest goes to a folder of the store while the node is mounted, and the status tells its owners. In their old
@@ -39,10 +41,12 @@ from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free
 from mount.lifecycle import discard_arena, rename_aside, unused_aside
 from mount.monitoring import log_format
 from mount.monitoring.system_log import say_lasting
+from mount.protocol.calls import ask_worker
+from mount.protocol.requests import UnsavedRequest
 from mount.system import disk_copy
 from mount.system.run_dir import ASIDE, RunDir, user_name
 from mount.system.shared_state import KERNEL_FILE, RESCUE_FILE, UPLOADED_FILE
-from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
+from replicator.cluster.cluster_state import ClusterState, Identity, belongs_to_cluster
 from replicator.writeback.context import SnapshotSource, TransferContext
 from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, LeftVersion, folder_for
 from replicator.writeback.multipart_table import MultipartTable
@@ -50,7 +54,7 @@ from replicator.writeback.rescue import Rescue
 
 log = logging.getLogger("ckptfs.bootstrap")
 
-_LOSS = "this node's earlier cluster has lost the store (or the node its name)"
+_LOSS = "an earlier mount of this node has crashed, or has lost its store or its name"
 _PLAN = "they are uploaded as soon as the store takes them"
 
 
@@ -73,7 +77,7 @@ def rescue_other_cluster(run: RunDir, node: NodeConfig, *, is_mounted: bool) -> 
                 KernelState.of_arena(path, index, fences_for(index)).save(path)
     except ERRORS:
         return ""  # the mount says what is wrong with it
-    return _free(_exchange_arena(run) if is_mounted else rename_aside(run))
+    return free_stored(_exchange_arena(run) if is_mounted else rename_aside(run))
 
 
 def _exchange_arena(run: RunDir) -> RunDir:
@@ -91,7 +95,7 @@ def _exchange_arena(run: RunDir) -> RunDir:
     return aside
 
 
-def _free(aside: RunDir, rescued: Collection[Path] = (), plan: str = _PLAN) -> str:
+def free_stored(aside: RunDir, rescued: Collection[Path] = (), plan: str = _PLAN) -> str:
     """Frees the contents that the store has. Returns a warning about the others, and leaves it for the status."""
     disk_copy.note_change(aside.path)
     try:
@@ -103,6 +107,8 @@ def _free(aside: RunDir, rescued: Collection[Path] = (), plan: str = _PLAN) -> s
             discard_arena(aside)
             return ""
         command = shlex.join(["cp", "-RLT", str(aside.arena / UNSAVED), folder])
+        if not active.read(aside).settings.durable:
+            plan = "there is no store for them"
         text = f"{describe(left)}; {plan}; to copy them yourself: {command}"
     except ERRORS as error:
         text = f"files that cannot be checked ({error})"
@@ -119,9 +125,9 @@ def _policy_of(aside: RunDir) -> Policy:
 
 async def _upload(aside: RunDir, index: Index) -> tuple[list[LeftVersion], str]:
     """Returns the versions that the store has now, and the URL of their folder. Raises one of ERRORS."""
-    store, identity = store_of(aside, index), ClusterState(index).identity()
-    if store is None or identity is None:
+    if (store := store_of(aside, index)) is None:
         raise CkptfsError("the settings no longer lead to their store")
+    identity = ClusterState(index).identity() or Identity("", first_owner(index), "", "", 0)
     index.index_names()
     with contextlib.closing(Arena(aside.arena)) as arena:
         caller = StoreCaller(trio.CapacityLimiter(active.read(aside).settings.transfers))
@@ -154,11 +160,36 @@ def _upload_and_free(run: RunDir, aside: RunDir) -> None:
             with note.open("a", errors="replace") as file:
                 print(log_format.one_line(text), file=file)
             os.chown(note, uid, -1)
-    _free(aside, {path for one in copied for path in one.paths}, "rules keep them out of the store")
+    free_stored(aside, {path for one in copied for path in one.paths}, "rules keep them out of the store")
+
+
+def _lacks_nothing(run: RunDir) -> bool:
+    """Returns whether the store has all files of a mount, except for new lines of logs.
+
+    Newer files count too, since a job may have deleted the older ones for them. A wait would end that job's save.
+    """
+    with contextlib.suppress(CkptfsError):
+        answer = ask_worker(run, UnsavedRequest(b""))
+        return not answer.next_cookie and all(
+            one.state == "skipped" or (one.state == "writing" and one.is_output)
+            for one in answer.unsaved
+        )
+    return False
+
+
+def _erase_used_copy(run: RunDir) -> None:
+    """Waits until the copy on the disk is needless. Looks twice, because a node first has to publish its changes."""
+    looks = 0
+    while presence.exists(run.path / disk_copy.MARK):
+        if (looks := looks + 1 if _lacks_nothing(run) else 0) > 1:
+            with contextlib.suppress(OSError):  # the next stop tries again
+                disk_copy.remove(run.path)
+            return
+        time.sleep(LOOK_S)
 
 
 def main() -> int:
-    """Uploads the asides of a mount that serves, and tries until that is done (mount.daemon.supervision.leftovers)."""
+    """Uploads the asides of a mount that serves, and then deletes its used copy (mount.daemon.supervision.leftovers)."""
     arguments = json.loads(sys.argv[1])
     exit_with_parent(arguments["supervisor_pid"])
     log_format.configure(arguments["settings"], "supervisor")
@@ -175,4 +206,5 @@ def main() -> int:
             notes.append(note)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, RENEW_S)
+    _erase_used_copy(run)
     return 0

@@ -3,9 +3,11 @@
     <CKPTFS_UNSAVED_DIR>/<hash of the base directory>/<name>/    mode 0700; like the run directory
       arena/ index/ config.json mountpoint
       files.json     the checksum and the times of each file; written last, so it marks a complete copy
+      used           a mount has gone on from this copy
 
 Invariants:
-- A copy is deleted before its mount reports that it serves, so a reboot never undoes a later change.
+- A copy is marked as used before its mount reports that it serves. Such a copy is loaded only as an aside, so a reboot
+  never undoes a later change. It stays until the store has its files, or until a newer copy is written.
 - The file `on-disk` in a run directory proves that the copy is of this arena. No other copy is deleted unasked.
   The file is empty unless the copy is complete and up to date.
 - The caller has locked the run directory.
@@ -33,7 +35,7 @@ from fs.syscalls import libc
 from mount.system.shared_state import AGENT_FILE, ASIDE, RESCUE_FILE
 
 VARIABLE = "CKPTFS_UNSAVED_DIR"
-FILES = "files.json"
+FILES, USED = "files.json", "used"
 MARK, TOP_FILE = "on-disk", "unsaved-dir"  # in the run directory
 INDEX = "index/index.sqlite"
 CHUNK_BYTES = 4 << 20
@@ -109,10 +111,26 @@ def note_change(run_path: Path) -> None:
         os.truncate(run_path / MARK, 0)
 
 
+def mark_used(run_path: Path) -> None:
+    """Records that a mount goes on from its copy. One that is of another arena is set aside. Raises OSError."""
+    if presence.exists(run_path / MARK) and _is_complete(place := place_of(run_path)):
+        with contextlib.suppress(OSError):  # a disk without room for the mark still deletes
+            note_change(run_path)
+            (place / USED).touch(mode=0o600)
+            _sync_directory(place)
+            return
+    remove(run_path)
+
+
+def is_used(place: Path) -> bool:
+    """Returns whether a mount has gone on from this copy."""
+    return presence.exists(place / USED)
+
+
 def has_room(run_path: Path) -> bool:
     """Returns whether the disk has room for all contents of an arena."""
     try:
-        return _needed_bytes(run_path, _names_in(run_path, "arena")) <= _free_bytes(run_path)
+        return _needed_bytes(run_path, _names_in(run_path, "arena")) <= _room_bytes(run_path)
     except OSError:
         return False
 
@@ -120,30 +138,36 @@ def has_room(run_path: Path) -> bool:
 def write(run_path: Path, index: Path, skipped: Collection[Path]) -> None:
     """Copies a run directory, with the database *index*, and without the *skipped* files. Raises OSError."""
     place = place_of(run_path)
-    remove(run_path)
+    if not presence.exists(run_path / MARK):
+        remove(run_path)
+    erase(new := _next_to(place))
     names = [name for name in _names_in(run_path, "arena") if run_path / name not in skipped]
     names += [name for name in _SMALL_FILES if presence.exists(run_path / name)]
     sources = {name: run_path / name for name in names}
     for suffix in ("-wal", ""):
         if presence.exists(file := index.with_name(index.name + suffix)):
             sources[INDEX + suffix] = file
-    if (needed_bytes := _needed_bytes(run_path, sources.values())) > _free_bytes(run_path):
+    if (needed_bytes := _needed_bytes(run_path, sources.values())) > _room_bytes(run_path):
         text = f"less than {(needed_bytes + RESERVE_BYTES) >> 20} MiB are free"
         raise OSError(errno.ENOSPC, text, str(place.parents[1]))
+    if needed_bytes > _free_bytes(run_path):
+        remove(run_path)
     try:
         (run_path / MARK).touch(mode=0o600)
-        for directory in (place.parents[1], place.parent, place):
+        for directory in (place.parents[1], place.parent, new):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        files = _copy_all(sources, place, lambda: None)
-        (spare := place / f"{FILES}.new").write_text(json.dumps(files))
+        files = _copy_all(sources, new, lambda: None)
+        (new / f"{FILES}.new").write_text(json.dumps(files))
         if presence.is_dir(run_path / "arena/disk"):  # the files of --disk stay where they are
             _sync_filesystem(run_path / "arena/disk")
+        _sync_filesystem(new)
+        erase(place)
+        new.rename(place)
+        (place / f"{FILES}.new").rename(place / FILES)
         _sync_filesystem(place)
-        spare.rename(place / FILES)
-        _sync_directory(place)
     except BaseException:
         with contextlib.suppress(OSError):
-            remove(run_path)
+            erase(new)
         raise
     _mark(run_path)
 
@@ -178,6 +202,10 @@ def read(run_path: Path, on_progress: Callable[[], None]) -> list[str]:
         (run_path / name).unlink(missing_ok=True)
     for name in files.keys() - {*damaged, INDEX}:  # the disk may round times
         os.utime(run_path / name, ns=files[name][1], follow_symlinks=False)
+    if is_used(place) and presence.is_dir(run_path / "arena/disk"):
+        for path in [*run_path.glob("arena/data/*"), *run_path.glob("arena/held/*")]:
+            if not presence.exists(path):  # the mount has deleted this file of --disk since
+                path.unlink()
     (run_path / MARK).touch(mode=0o600)
     record_top(run_path)
     (run_path / f"{INDEX}.new").rename(run_path / INDEX)
@@ -186,7 +214,7 @@ def read(run_path: Path, on_progress: Callable[[], None]) -> list[str]:
 
 
 def rename(run_path: Path, name: str) -> None:
-    """Gives the copy of a run directory, if any, the name of an aside. Raises OSError."""
+    """Gives the copy of a run directory, if any, another name. Raises OSError."""
     if _is_complete(place := place_of(run_path)):
         place.rename(place.with_name(name))
         _sync_directory(place.parent)
@@ -197,7 +225,8 @@ def remove(run_path: Path) -> None:
     if not presence.exists(run_path / MARK):
         rename(run_path, f"{run_path.name}{ASIDE}{time.strftime('%Y%m%dT%H%M%S')}-disk")
     note_change(run_path)
-    erase(place_of(run_path))
+    erase(place := place_of(run_path))
+    erase(_next_to(place))
     (run_path / MARK).unlink(missing_ok=True)
 
 
@@ -209,6 +238,11 @@ def erase(place: Path) -> None:
     shutil.rmtree(place, ignore_errors=True)
     with contextlib.suppress(OSError):
         place.parent.rmdir()
+
+
+def _next_to(place: Path) -> Path:
+    """Returns where a copy is written before it replaces the last one. No mount has such a name."""
+    return place.with_name(f"{place.name}+new")
 
 
 def _mark(run_path: Path) -> None:
@@ -234,6 +268,12 @@ def _needed_bytes(root: Path, names: Iterable[str | Path]) -> int:
 def _free_bytes(run_path: Path) -> int:
     existing = next(filter(presence.exists, place_of(run_path).parents))
     return shutil.disk_usage(existing).free - RESERVE_BYTES
+
+
+def _room_bytes(run_path: Path) -> int:
+    """Like `_free_bytes`, if the last copy of this arena makes room."""
+    has_copy = presence.exists(run_path / MARK) and _is_complete(place := place_of(run_path))
+    return _free_bytes(run_path) + (_needed_bytes(place, _names_in(place, ".")) if has_copy else 0)
 
 
 def _copy_all(

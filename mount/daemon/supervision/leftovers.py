@@ -20,21 +20,23 @@ POLL_S = 0.05
 
 
 class LeftoverCare:
-    """The copy on the disk, and the asides, of the mount with the run directory *run_dir*. *settings*: for the log."""
+    """The copy on the disk, and the asides, of the mount with the run directory *run_dir*. *settings*: its own."""
 
     def __init__(self, run_dir: Path, settings: dict[str, Any]) -> None:
         self._run_dir = run_dir
         self._settings = {key: settings[key] for key in ("name", "log_format", "log_level")}
+        self._has_store = bool(settings["durable"])
         self._process: subprocess.Popen[bytes] | None = None
 
     def note_serving(self) -> None:
-        """Deletes the copy, which is outdated from now on, and uploads the files that the node has set aside."""
+        """Marks the copy, which is outdated from now on, and uploads the files that the node has set aside."""
         try:
-            disk_copy.remove(self._run_dir)
+            disk_copy.mark_used(self._run_dir)
         except OSError as error:
             log.error("cannot delete an outdated copy: %s; delete it before a reboot", error)
         disk_copy.record_top(self._run_dir)
-        if any(self._run_dir.parent.glob(f"{self._run_dir.name}{ASIDE}*/{RESCUE_FILE}")):
+        notes = self._run_dir.parent.glob(f"{self._run_dir.name}{ASIDE}*/{RESCUE_FILE}")
+        if self._has_store and (any(notes) or os.path.exists(self._run_dir / disk_copy.MARK)):
             self._start("mount.leftovers.rescue")
 
     def save(self, goes_on: Callable[[], bool]) -> None:
