@@ -12,7 +12,7 @@ from fs.errors import CkptfsError
 from fs.metadata.database import Index
 
 STORE_NOTE, UNTRACKED_NOTE, ARENA_NOTE = "tier", "untracked", "arena"
-READ_ONLY_NOTE = "read-only"
+READ_ONLY_NOTE, EARLIER_NOTE = "read-only", "earlier-ids"
 
 
 class WrongStore(CkptfsError):
@@ -40,6 +40,19 @@ def arena_id(index: Index) -> str:
         with index.transaction():
             index.set_note(ARENA_NOTE, known)
     return known.decode()
+
+
+def earlier_ids(index: Index) -> list[str]:
+    """Returns the ids that this arena has had before. Each later one begins with the first."""
+    return (index.note(EARLIER_NOTE) or b"").decode().split()
+
+
+def renew_arena_id(index: Index) -> None:
+    """Gives the arena an id that none of its copies has."""
+    ids = [*earlier_ids(index), arena_id(index)]
+    with index.transaction():
+        index.set_note(EARLIER_NOTE, " ".join(ids).encode())
+        index.set_note(ARENA_NOTE, f"{ids[0]}.{uuid.uuid4().hex[:12]}".encode())
 
 
 def require_recorded_store(index: Index, described: str | None) -> None:

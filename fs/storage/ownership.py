@@ -20,7 +20,7 @@ Invariants:
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -89,6 +89,7 @@ class Ownership:
     - *knows*: the arena was the last owner, and has recorded the contents of the store.
     - *takes_over*: replace any other owner.
     - *is_job*: the claim can end before it expires, and can be shared.
+    - *earlier_ids*: of the arena (fs.metadata.store_identity). A record with one of them is its own.
     """
 
     def __init__(
@@ -99,7 +100,9 @@ class Ownership:
         knows: bool = False,
         takes_over: bool = False,
         is_job: bool = False,
+        earlier_ids: Sequence[str] = (),
     ) -> None:
+        self._earlier_ids = earlier_ids
         self._store = store
         self._me = msgspec.structs.replace(me, term_s=WATCH_S) if is_job else me
         self._silence = Silence()
@@ -237,7 +240,8 @@ class Ownership:
                 raise Owned(self._replaced)
             if not self._takes_over:
                 self._require_expired(found)
-            if not self._takes_over and self._was_last_owner:
+            is_twin = found.id.startswith(tuple(self._earlier_ids[:1]))  # from the same copy
+            if not self._takes_over and (self._was_last_owner or is_twin):
                 # Installed copies of examples/deploy/slurm/prolog.sh match "since this arena was last mounted".
                 raise Owned(
                     f"{store} was changed by {found.name} since this arena was last mounted: mount with --set-aside to "
@@ -318,6 +322,8 @@ class Ownership:
             self._silence.look(etag, time.monotonic())
             if owner is None and self._is_owner:
                 self.missed_ns = time.time_ns()
+            if owner is not None and owner.id in self._earlier_ids:
+                owner = msgspec.structs.replace(owner, id=self._me.id)
         return owner, etag
 
     def _release(self) -> None:

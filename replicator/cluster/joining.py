@@ -18,12 +18,14 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from fs.metadata.database import Index
+from fs.metadata.store_identity import arena_id, earlier_ids
 from fs.types import ROOT_INO
 from replicator.cluster.cluster_state import ClusterState, Identity, WrongCluster
 from replicator.cluster.etcd import Etcd, EtcdError, Txn, Unavailable, below
 from replicator.cluster.names.changes import root_record
 from replicator.cluster.names.versions import ARENA_BITS
 from replicator.cluster.schema import (
+    ARENA_KEY,
     FORMAT,
     FORMAT_KEY,
     HISTORY_KEY,
@@ -86,6 +88,7 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
                     f"this cache belongs to an earlier cluster {identity.cluster}, which was created again since: "
                     "start with an empty cache (--set-aside)"
                 )
+            await _require_newest_copy(etcd, index, ARENA_KEY % identity.number)
             return identity
         number = await take_arena_number(etcd)
     except Unavailable:
@@ -97,6 +100,20 @@ async def join(etcd: Etcd, index: Index, state: ClusterState, me: JoinRequest) -
         state.set_identity(identity)
     index.begin_numbers(number << NUMBER_BITS | int(incarnation, 16) & START_MASK)
     return identity
+
+
+async def _require_newest_copy(etcd: Etcd, index: Index, key: bytes) -> None:
+    """Refuses an arena from an old copy on the disk. It would assign inode numbers again, and repeat changes."""
+    if not (earlier := earlier_ids(index)):
+        return
+    kv, _ = await etcd.get(key)
+    txn = Txn().require_revision(key, kv.revision).put(key, (own := arena_id(index)).encode())
+    is_newest = kv.value is None or kv.value.decode(errors="replace") in (*earlier, own)
+    if not (is_newest and (await etcd.txn(txn)).succeeded):
+        raise WrongCluster(
+            "this cache is older than the last mount of its node, as after a restore from an image: "
+            "start with an empty cache (--set-aside)"
+        )
 
 
 def require_same_node(identity: Identity, me: JoinRequest) -> None:

@@ -9,6 +9,7 @@
     _converting               attempt to convert the cluster from an earlier format (mount.upgrade.cluster)
     _converted                ConversionRecord
     _mounts                   number of the arena that joined last (replicator.cluster.joining)
+    _arena/<number>           id of an arena that has gone on from a copy on the disk
     _tier                     identity of the object store
     _owner                    ID under which the cluster of a job owns the store; without it, that of the cluster
     _rules                    rules that all nodes apply, as JSON (mount.config.cluster_rules)
@@ -188,7 +189,7 @@ def decode[T](kind: type[T], key: bytes, value: bytes) -> T:
 
 
 FORMAT_KEY, MOUNTS_KEY, STORE_KEY, IMPORTED_KEY = b"_format", b"_mounts", b"_tier", b"_imported"
-UNLISTED_KEY = b"_unlisted"
+UNLISTED_KEY, ARENA_KEY = b"_unlisted", b"_arena/%d"
 WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
 RULES_KEY, OWNER_ID_KEY, GENERATION_KEY = b"_rules", b"_owner", b"_generation"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
