@@ -61,7 +61,7 @@ from mount.daemon.supervision.waiting_room import WaitingRoom
 from mount.daemon.supervision.worker_pool import WorkerPool
 from mount.daemon.supervision.worker_process import Worker
 from mount.monitoring import log_format
-from mount.system import arena, fuse_device, mounts, small_files
+from mount.system import arena, disk_copy, fuse_device, mounts, small_files
 
 log = logging.getLogger("ckptfs.supervisor")
 
@@ -391,7 +391,8 @@ class Supervisor:
         self.lane = message["lane"]
         self.start_deadline_s = self.dead_since_s = None
         self.failures = 0
-        if (self.loss or not self.mounted) and not self.is_job:
+        may_have_copy = not self.is_job or os.path.exists(self.run_dir / disk_copy.MARK)
+        if (self.loss or not self.mounted) and may_have_copy:
             self.leftovers.note_serving()
         if self.loss:
             log.warning("this node has joined the cluster that has the store now; calls go on")

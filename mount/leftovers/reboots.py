@@ -3,7 +3,7 @@
 Invariants:
 - After a reboot, the run directory is as after an unmount, except that it lacks large files which the store has.
 - A copy that a mount has gone on from returns only as an aside (mount.leftovers.rescue).
-- The arenas that a mount has set aside go with it. Those of jobs never do.
+- The arenas that a mount has set aside go with it. A job is copied only after a failed upload, and alone.
 - If the disk does not take the files, they stay in RAM, and the caller gets their names.
 """
 
@@ -34,7 +34,7 @@ from mount.monitoring.system_log import say_lasting
 from mount.pending_uploads import pending_in
 from mount.system import arena, disk_copy, memory
 from mount.system.run_dir import ASIDE, RunDir
-from mount.system.shared_state import RESCUE_FILE
+from mount.system.shared_state import EARLIER_STATE, RESCUE_FILE
 from replicator.writeback.leftover_files import LeftoverFiles
 from replicator.writeback.rescue import recorded_versions
 
@@ -52,10 +52,12 @@ class DiskOutcome(NamedTuple):
 
     def describe(self) -> str:
         if self.problem:
-            return (
-                f"cannot write the files of {self.run.name} to the disk: {self.problem}; a reboot loses them, so make "
-                f"room or set {disk_copy.VARIABLE}, and run `ckptfs umount {self.run.name}`"
-            )
+            remedy = f"make room or set {disk_copy.VARIABLE}"
+            if self.run.is_of_job():
+                remedy = f"upload them now, and for later jobs {remedy}"
+            else:
+                remedy += f", and run `ckptfs umount {self.run.name}`"
+            return f"cannot write the files of {self.run.name} to the disk: {self.problem}; a reboot loses them, so {remedy}"
         place = disk_copy.place_of(self.run.path)
         return f"the files that have no other copy are also in {place}, so they survive a reboot"
 
@@ -69,17 +71,19 @@ def save(run: RunDir, *, is_locked: bool = False) -> Iterator[DiskOutcome]:
                 if (lock_fd := each.lock()) is None:
                     continue  # it is mounted
                 stack.callback(os.close, lock_fd)
-            if outcome := _save_one(each):
+            if outcome := save_one(each):
                 yield outcome
 
 
-def _save_one(run: RunDir) -> DiskOutcome | None:
+def save_one(run: RunDir) -> DiskOutcome | None:
+    """Copies a run directory that the caller has reserved. Returns None if a reboot would lose nothing."""
     keys: list[str] = []
     with contextlib.ExitStack() as stack:
         database, stored = run.path / disk_copy.INDEX, set[Path]()
         with contextlib.suppress(*ERRORS):  # a damaged or outdated arena is copied as it is
             index = stack.enter_context(opened(run, as_copy=True, locks=False))
-            if (only := _only_copies(run, index)) is None:
+            # all nodes of a job lose their RAM, with its replicas and its etcd
+            if (only := [] if run.is_of_job() else _only_copies(run, index)) is None:
                 disk_copy.remove(run.path)
                 return None
             keys = only
@@ -113,8 +117,8 @@ def _only_copies(run: RunDir, index: Index) -> list[str] | None:
     return [report.key for report in reports] or None
 
 
-def restore(run: RunDir, on_progress: Callable[[], None], *, sets_aside: bool) -> list[str]:
-    """Loads the copies of a mount and of its asides into RAM. Returns warnings. Raises CkptfsError.
+def restore(run: RunDir, on_progress: Callable[[], None], *, sets_aside: bool = False) -> list[str]:
+    """Loads the copies of a mount or job and of its asides into RAM. Returns warnings. Raises CkptfsError.
 
     *sets_aside*: the mount starts empty, so it can do without its copy.
     """
@@ -124,6 +128,7 @@ def restore(run: RunDir, on_progress: Callable[[], None], *, sets_aside: bool) -
         is_aside = each.name.startswith(run.name + ASIDE)
         if not (is_aside or each.name == run.name) or each.has_data():
             continue
+        is_job = RunDir(place.name, place.parent).is_of_job()
         try:
             if (is_used := disk_copy.is_used(place)) and not is_aside:
                 name, is_aside = unused_aside(each).name, True
@@ -134,13 +139,14 @@ def restore(run: RunDir, on_progress: Callable[[], None], *, sets_aside: bool) -
                     f"{place}: the disk has damaged {len(damaged)} of its files; they give I/O errors, unless they "
                     "have another copy"
                 )
-            if is_used and each.has_data():
+            if is_used and each.has_data() and not is_job:  # a job has mount.run.leftovers
                 free_stored(each)  # the status shows its warning
         except (CkptfsError, OSError) as error:
             text = f"cannot load the files that the last stop has left in {place}: {error}"
             if not (is_aside or sets_aside):
+                remedy = "to start empty and keep them, pass --set-aside"
                 raise CkptfsError(
-                    f"{text}; to start empty and keep them, pass --set-aside"
+                    f"{text}; {how_to_free(each).strip() if is_job else remedy}"
                 ) from None
             warnings.append(f"{text}; {how_to_free(each).strip()}" if is_aside else text)
     return warnings
@@ -158,7 +164,7 @@ def _restore_one(run: RunDir, on_progress: Callable[[], None]) -> list[str]:
         try:
             return disk_copy.read(run.path, on_progress)
         except BaseException:
-            for directory in (run.arena, run.index):
+            for directory in (run.arena, run.index, run.path / EARLIER_STATE):
                 shutil.rmtree(directory, ignore_errors=True)
             raise
     finally:

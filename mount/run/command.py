@@ -111,8 +111,8 @@ def run(
     rule excludes from the upload. With --commit meta.json, COMMAND ends each save with that file, and a save
     without it is undone if COMMAND dies (docs/how-it-works.md has the exceptions).
 
-    Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM, unless the message says that
-    another program has deleted them.
+    Exit status: that of COMMAND, or 6 if the upload failed. The files then stay in RAM and go to the local disk, for
+    the next job on these nodes, unless the message says that another program has deleted them.
 
     Example: ckptfs run --over /fsx/me/run -- python train.py --out /fsx/me/run
     """

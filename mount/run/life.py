@@ -170,6 +170,7 @@ def _why_no_mount_is_wanted(mount: JobMount, step: JobStep) -> str:
 
     def has_ram() -> bool:
         has_own = os.access(mount.run.path, os.X_OK) and mount.run.has_data()
+        has_own = has_own or bool(other_names.copied_starts(mount.run, mount.settings))
         return has_own or other_names.last_start(mount.run, mount.settings) is not None
 
     if (why := allocation.why_ranks_miss_mount(step, mount.command)) and has_ram():

@@ -1,4 +1,4 @@
-"""The copy of an ended mount on the local disk, which outlives a reboot. Standard library only.
+"""The copy of an ended mount or job on the local disk, which outlives a reboot. Standard library only.
 
     <CKPTFS_UNSAVED_DIR>/<hash of the base directory>/<name>/    mode 0700; like the run directory
       arena/ index/ config.json mountpoint
@@ -32,7 +32,7 @@ from typing import BinaryIO
 from fs import presence
 from fs.errors import CkptfsError
 from fs.syscalls import libc
-from mount.system.shared_state import AGENT_FILE, ASIDE, RESCUE_FILE
+from mount.system.shared_state import AGENT_FILE, ASIDE, EARLIER_STATE, OWNERS_FILE, RESCUE_FILE
 
 VARIABLE = "CKPTFS_UNSAVED_DIR"
 FILES, USED = "files.json", "used"
@@ -40,7 +40,7 @@ MARK, TOP_FILE = "on-disk", "unsaved-dir"  # in the run directory
 INDEX = "index/index.sqlite"
 CHUNK_BYTES = 4 << 20
 RESERVE_BYTES = 256 << 20  # for etcd and the system
-_SMALL_FILES = ("config.json", "mountpoint", AGENT_FILE, RESCUE_FILE)
+_SMALL_FILES = ("config.json", "mountpoint", "job", AGENT_FILE, OWNERS_FILE, RESCUE_FILE)
 
 
 def _own_top() -> Path:
@@ -143,6 +143,8 @@ def write(run_path: Path, index: Path, skipped: Collection[Path]) -> None:
     erase(new := _next_to(place))
     names = [name for name in _names_in(run_path, "arena") if run_path / name not in skipped]
     names += [name for name in _SMALL_FILES if presence.exists(run_path / name)]
+    if presence.is_dir(run_path / EARLIER_STATE):
+        names += _names_in(run_path, EARLIER_STATE)
     sources = {name: run_path / name for name in names}
     for suffix in ("-wal", ""):
         if presence.exists(file := index.with_name(index.name + suffix)):

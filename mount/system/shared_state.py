@@ -14,4 +14,5 @@ BOARD_FILE = "board"  # of a job's node: "SESSION PLACE" of the board that admit
 RESCUE_FILE = "rescued"  # of an arena that was set aside: a warning about its unsaved files
 UPLOADED_FILE = "uploaded-{}"  # for the user with this number: where the files of an aside are now
 OWNERS_FILE = "owners"  # of a job's node: the owners of the store for which its arena counts
+EARLIER_STATE = "earlier-state"  # of a job's node: a directory; see mount.run.restart.surviving
 RELOAD_FILE = "reload.json"  # changed settings for the next worker

@@ -1,6 +1,8 @@
 """The ways in which a node leaves a job: its last lines, its unmount, and its exit status.
 
-Invariant: the last node whose daemons end releases the store, unless the upload has failed.
+Invariants:
+- The last node whose daemons end releases the store, unless the upload has failed.
+- After a failed upload, each node writes its RAM to its disk, because many sites erase the RAM after a job.
 """
 
 import contextlib
@@ -84,6 +86,8 @@ class JobDeparture:
         if mount.claim is not None:
             mount.claim.is_unwritten = is_unwritten
         self._end_together(erase=not (problem or keeps), releases=releases, keeps=keeps)
+        if problem:
+            self._save_to_disk()
         if costs:
             say_error(costs)
         return status
@@ -122,6 +126,8 @@ class JobDeparture:
         status = self._report_conflicts()
         may_restart = self._options.restart_follows and mount.uploads
         self._close(erase=not (early.problem or may_restart), releases=False, halts=False)
+        if not is_safe:
+            self._save_to_disk()
         return status if is_safe else EXIT_NOT_DURABLE
 
     def dropped(self) -> int:
@@ -129,6 +135,7 @@ class JobDeparture:
         self._relay.finish(has_failed=False, is_hurried=True)
         say_error(f"{self._mount.path}: files that no other node has stay in this node's RAM")
         self._close(erase=False, releases=False, halts=True)
+        self._save_to_disk()
         return EXIT_NOT_DURABLE
 
     def without_files(self) -> int:
@@ -139,6 +146,18 @@ class JobDeparture:
         except (CkptfsError, OSError) as error:
             say_warnings([f"cannot clean up {self._mount.path}: {error}"])
         return EXIT_NOT_DURABLE
+
+    def _save_to_disk(self) -> None:
+        from mount.leftovers.reboots import save_one  # slow to import
+        from mount.run.restart.surviving import retire_state
+
+        run = self._mount.run
+        if not (self._mount.uploads and run.has_data()) or run.is_live():
+            return
+        with contextlib.suppress(OSError):  # the files count without their etcd too
+            retire_state(run)
+        if outcome := save_one(run):
+            say_error(outcome.describe())
 
     def _say_problem(self, problem: str, left: Sequence[UnsavedReport]) -> None:
         place = self._mount.settings.durable or self._mount.path

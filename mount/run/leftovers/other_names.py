@@ -3,11 +3,13 @@
 Invariants:
 - Only this user's run directories of `ckptfs run` are taken, and only with the locks that their job has held.
 - Afterwards the RAM has the name and the path of this start. The usual checks decide whether it counts.
+- The copy on the disk of a start whose upload has failed takes the place of its RAM (mount.leftovers.reboots).
 - The store of another job may hang, so its path is resolved only if its recorded inode is that of this store.
 """
 
 import contextlib
 import os
+from functools import partial
 
 from mount.config import active
 from mount.config.settings import ConfigError, Settings
@@ -15,6 +17,8 @@ from mount.lifecycle import MountBusy
 from mount.run.leftovers.leftovers import retire
 from mount.run.node import opening, places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of
+from mount.run.node.processes import pause_start
+from mount.system import disk_copy
 from mount.system.run_dir import ASIDE, RunDir, is_valid_name
 
 ENDING_S = 5.0  # the last job may still be unmounting
@@ -55,11 +59,28 @@ def _has_store(run: RunDir, settings: Settings) -> bool:
     return os.path.realpath(before.store_directory) == os.path.realpath(settings.store_directory)
 
 
+def copied_starts(own: RunDir, settings: Settings) -> list[RunDir]:
+    """Returns the jobs with this store that have left a copy on the disk. Raises OSError."""
+    found = [] if settings.read_only else disk_copy.copies_in(own.path.parent)
+    copies = (RunDir(place.name, place.parent) for place in found)
+    names = {copy.name.partition(ASIDE)[0] for copy in copies if _has_store(copy, settings)}
+    return [RunDir(name, own.path.parent) for name in sorted(names)]
+
+
+def load_copies(own: RunDir, settings: Settings) -> None:
+    """Brings the RAM of earlier starts back that the site has erased. Raises CkptfsError, OSError."""
+    for run in copied_starts(own, settings):
+        from mount.leftovers.reboots import restore  # slow to import
+
+        opening.warn(restore(run, partial(pause_start, 0)))
+
+
 def take_ram(own: RunDir, settings: Settings, patience_s: float = ENDING_S) -> None:
     """Moves the files of the last start to the reserved name *own*, if its job has ended. Raises CkptfsError, OSError.
 
     *patience_s*: for the end of that job.
     """
+    load_copies(own, settings)
     while (last := last_start(own, settings)) is not None and last is not own:
         try:
             with places.reserved(last, patience_s):
@@ -85,6 +106,8 @@ def _rename(last: RunDir, own: RunDir) -> None:
     unmounting.unmount(last)
     places.remove_default_mountpoint(last)
     retire_state(last)  # so that its etcd moves along
+    if os.path.exists(last.path / disk_copy.MARK):
+        disk_copy.rename(last.path, own.name)
     last.path.rename(own.path)
 
 

@@ -26,7 +26,7 @@ from mount.console.output import say_error
 from mount.protocol.job_notes import PULSE
 from mount.run.claiming.entry import JobEntry, bare_line
 from mount.run.claiming.survey import OTHERS
-from mount.run.leftovers.other_names import last_start
+from mount.run.leftovers.other_names import last_start, load_copies
 from mount.run.meeting.meeting import Meeting
 from mount.run.mounting.job_mount import JobMount
 from mount.run.node import opening, places
@@ -66,6 +66,7 @@ def require_valid_options(mount: JobMount, loaded: LoadedSettings, obstacle: str
 
 def _require_no_newer_save(mount: JobMount, obstacle: str) -> None:
     """Raises CkptfsError if the job would resume from an older save than the RAM of this node has."""
+    load_copies(mount.run, mount.settings)
     run = last_start(mount.run, mount.settings) or mount.run
     if os.path.exists(run.index):
         from mount.run.leftovers.freeing import describe_newer_saves  # slow to import
