@@ -242,15 +242,16 @@ def mount(
         loaded.settings.durable or loaded.settings.cluster
     ):
         say_warnings(["preemption_command has nowhere to copy files: set durable or cluster"])
-    if logind.deletes_at_logout(run_dir.base_dir(), os.getuid()):
-        say_warnings([f"{logind.CAUSE}, also those of this mount; {logind.REMEDY}"])
     if dry_run:
+        if logind.deletes_at_logout(run_dir.base_dir(), os.getuid()):
+            say_warnings([f"{logind.CAUSE}, also those of this mount; {logind.REMEDY}"])
         lifecycle.dry_run(mountpoint, loaded, is_enrolling=enrolment is not None)
         if as_json:
             print_json({"mountpoint": os.path.abspath(mountpoint), "dry_run": True})
         else:
             say(f"{mountpoint}: the settings are valid; nothing was mounted")
         return
+    _require_safe_logout(loaded.settings)
     if enrolment is not None and lifecycle.find_kept(mountpoint, given.settings.name) is None:
         lifecycle.prepare_mountpoint(mountpoint, nonempty)
     with ProgressBar("mounting", quiet=as_json or foreground) as bar:
@@ -276,6 +277,16 @@ def mount(
         say_wrapped(text, colour, err=bool(colour))
     if enrolment is not None:
         _say_how_to_join(mountpoint, enrolment)
+
+
+def _require_safe_logout(used: settings.Settings) -> None:
+    """Raises CkptfsError if a logout would delete files that have no other copy. `ckptfs run` decides for its mount."""
+    if used.name and run_dir.RunDir(used.name).is_of_job():
+        return
+    if problem := logind.prevent_deletion(run_dir.base_dir(), os.getuid(), say_error):
+        if not used.read_only or used.cluster or used.runs_etcd:
+            raise CkptfsError(problem)
+        say_warnings([problem])
 
 
 def mount_node(

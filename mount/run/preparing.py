@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from fs.errors import CkptfsError
 from fs.storage.boards import board_in_store
 from fs.storage.options import S3Options, open_store, preload_store
 from mount.config import loader
@@ -64,6 +65,7 @@ def prepare_process(
         obstacle = find_obstacle(view.covered, name, in_cluster=has_peers, has_tasks=has_tasks)
         if has_peers:
             importlib.import_module("mount.run.claiming.ports")  # the daemons need its imports too
+    obstacle = obstacle or _prevent_logout_loss(settings, may_run_bare=view.covered is not None)
     if step.rank == 0 and view.covered is not None:
         opening.warn(covering.tilde_warnings(arguments.command, view.covered))
         if not (obstacle or namespaces.may_mount()):
@@ -108,12 +110,22 @@ def prepare_mount(arguments: RunArguments, step: JobStep, view: JobView, run: Ru
     )
 
 
+def _prevent_logout_loss(settings: Settings, *, may_run_bare: bool) -> str:
+    """Returns an obstacle, or raises CkptfsError, if a logout would delete files that are meant for the store."""
+    uid = namespaces.true_identity().uid
+    problem = logind.prevent_deletion(base_dir(uid), uid, opening.remark)
+    if problem and (settings.read_only or not settings.durable):
+        opening.warn([problem])
+        return ""
+    if problem and not may_run_bare:
+        raise CkptfsError(problem)
+    return problem
+
+
 def _warnings(loaded: loader.LoadedSettings) -> list[str]:
     warnings = list(loaded.warnings)
     uid = namespaces.true_identity().uid
-    if logind.deletes_at_logout(base_dir(uid), uid):
-        warnings.append(f"{logind.CAUSE}, also during a job; {logind.REMEDY}")
-    elif logind.is_hidden(base_dir(uid), uid):
+    if logind.is_hidden(base_dir(uid), uid):
         warnings.append(f"{logind.HIDDEN}; {logind.HIDDEN_REMEDY}")
     return warnings
 

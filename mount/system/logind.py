@@ -1,13 +1,15 @@
-"""Tells whether systemd-logind deletes the files of a mount when their owner logs out (RemoveIPC in logind.conf(5)).
+"""Keeps systemd-logind from deleting the files of a mount when their owner logs out (RemoveIPC in logind.conf(5)).
 
-It deletes all files of a user in /dev/shm when the last login on the machine ends. A batch job is no login, but ssh to
-its node is. Root, system users and lingering users are exempt.
+It deletes all files of a user below /dev/shm, at any depth, when the last login on the machine ends. A batch job is no
+login, but ssh to its node is. Root, system users and lingering users are exempt, and by default users may let
+themselves linger.
 """
 
 import contextlib
 import os
 import pwd
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 from fs import presence
@@ -17,6 +19,11 @@ SHARED_MEMORY = Path("/dev/shm")
 MAX_SYSTEM_UID = 999
 CAUSE = "systemd-logind deletes your files in /dev/shm when your last login on this machine ends (RemoveIPC)"
 REMEDY = "run `loginctl enable-linger` on each node, or set CKPTFS_RUN_DIR to a directory on another tmpfs"
+ADMIN_REMEDY = (
+    "ask the administrator for `loginctl enable-linger` or RemoveIPC=no on each node, or set CKPTFS_RUN_DIR to a "
+    "directory on another tmpfs"
+)
+LINGER_S = 30.0  # D-Bus gives up after 25 s
 HIDDEN = (
     "in this container, ckptfs cannot check whether systemd-logind deletes your files in /dev/shm at a logout "
     "(RemoveIPC)"
@@ -41,9 +48,28 @@ def deletes_at_logout(path: Path, uid: int, root: Path = Path("/")) -> bool:
         with contextlib.suppress(KeyError):
             if presence.exists(root / "var/lib/systemd/linger" / pwd.getpwuid(uid).pw_name):
                 return False
-        return _is_enabled(root)
+        return _is_enabled(root) and _sees_logins(root)
     except OSError:
-        return False  # a warning must not prevent a mount
+        return False
+
+
+def prevent_deletion(path: Path, uid: int, tell: Callable[[str], None]) -> str:
+    """Lets the user linger if a logout would delete a run directory. Returns the cause and the remedy if that fails."""
+    if not deletes_at_logout(path, uid):
+        return ""
+    import subprocess  # slow to import
+
+    # without a number, logind takes the user of the caller's login, and a job has none
+    command = ["loginctl", "--no-ask-password", "enable-linger", str(uid)]
+    try:
+        subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=LINGER_S, check=True
+        )
+    except (OSError, subprocess.SubprocessError) as error:
+        why = os.fsdecode(getattr(error, "stderr", None) or b"").strip() or error
+        return f"{CAUSE}, and ckptfs cannot enable lingering ({why}); {ADMIN_REMEDY}"
+    tell(f"enabled lingering for you on {os.uname().nodename}, because otherwise {CAUSE}")
+    return ""
 
 
 def is_hidden(path: Path, uid: int, root: Path = Path("/")) -> bool:
@@ -68,6 +94,16 @@ def _is_enabled(root: Path) -> bool:
     values = ["yes", *re.findall(r"(?m)^#RemoveIPC=(\w+)", "\n".join(mains))[:1]]
     values += re.findall(r"(?m)^[ \t]*RemoveIPC[ \t]*=[ \t]*(\w+)", "\n".join(texts))
     return values[-1].lower() not in _FALSE
+
+
+def _sees_logins(root: Path) -> bool:
+    """Many sites mask logind on their compute nodes, or take pam_systemd out of their logins."""
+    units = (root / top / "systemd/system/systemd-logind.service" for top in ("etc", "run"))
+    if os.devnull in map(os.path.realpath, units):
+        return False
+    stacks = [*root.glob("etc/pam.d/*"), *root.glob("usr/lib/pam.d/*")]
+    texts = [_read(path) for path in stacks if not path.name.startswith(("systemd-", "runuser"))]
+    return not any(texts) or bool(re.search(r"(?m)^[^#\n]*pam_systemd\.so", "\n".join(texts)))
 
 
 def _read(path: Path) -> str:
