@@ -57,7 +57,8 @@ class DiskOutcome(NamedTuple):
                 remedy = f"upload them now, and for later jobs {remedy}"
             else:
                 remedy += f", and run `ckptfs umount {self.run.name}`"
-            return f"cannot write the files of {self.run.name} to the disk: {self.problem}; a reboot loses them, so {remedy}"
+            text = f"cannot write the files of {self.run.name} to the disk: {self.problem}"
+            return f"{text}; a reboot loses them, so {remedy}"
         place = disk_copy.place_of(self.run.path)
         return f"the files that have no other copy are also in {place}, so they survive a reboot"
 

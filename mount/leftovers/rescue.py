@@ -160,7 +160,9 @@ def _upload_and_free(run: RunDir, aside: RunDir) -> None:
             with note.open("a", errors="replace") as file:
                 print(log_format.one_line(text), file=file)
             os.chown(note, uid, -1)
-    free_stored(aside, {path for one in copied for path in one.paths}, "rules keep them out of the store")
+    free_stored(
+        aside, {path for one in copied for path in one.paths}, "rules keep them out of the store"
+    )
 
 
 def _lacks_nothing(run: RunDir) -> bool:
@@ -189,7 +191,7 @@ def _erase_used_copy(run: RunDir) -> None:
 
 
 def main() -> int:
-    """Uploads the asides of a mount that serves, and then deletes its used copy (mount.daemon.supervision.leftovers)."""
+    """Uploads the asides of a mount that serves, and deletes its used copy (mount.daemon.supervision.leftovers)."""
     arguments = json.loads(sys.argv[1])
     exit_with_parent(arguments["supervisor_pid"])
     log_format.configure(arguments["settings"], "supervisor")

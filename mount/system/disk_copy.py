@@ -242,6 +242,14 @@ def erase(place: Path) -> None:
         place.parent.rmdir()
 
 
+def erase_unfinished(base: Path) -> None:
+    """Deletes what killed jobs had begun to write more than a day ago."""
+    for place in (_own_top() / _folder_name(base)).glob("*+new"):
+        with contextlib.suppress(OSError):
+            if place.stat().st_mtime < time.time() - 86400:
+                erase(place)
+
+
 def _next_to(place: Path) -> Path:
     """Returns where a copy is written before it replaces the last one. No mount has such a name."""
     return place.with_name(f"{place.name}+new")

@@ -60,15 +60,19 @@ def _has_store(run: RunDir, settings: Settings) -> bool:
 
 
 def copied_starts(own: RunDir, settings: Settings) -> list[RunDir]:
-    """Returns the jobs with this store that have left a copy on the disk. Raises OSError."""
+    """Returns the jobs with this store or name that have left a copy on the disk. Raises OSError."""
     found = [] if settings.read_only else disk_copy.copies_in(own.path.parent)
-    copies = (RunDir(place.name, place.parent) for place in found)
-    names = {copy.name.partition(ASIDE)[0] for copy in copies if _has_store(copy, settings)}
+    names = {
+        copy.name.partition(ASIDE)[0]
+        for copy in (RunDir(place.name, place.parent) for place in found)
+        if _has_store(copy, settings) or (copy.name == own.name and copy.is_of_job())
+    }
     return [RunDir(name, own.path.parent) for name in sorted(names)]
 
 
 def load_copies(own: RunDir, settings: Settings) -> None:
     """Brings the RAM of earlier starts back that the site has erased. Raises CkptfsError, OSError."""
+    disk_copy.erase_unfinished(own.path.parent)
     for run in copied_starts(own, settings):
         from mount.leftovers.reboots import restore  # slow to import
 

@@ -172,7 +172,8 @@ class JobMount:
         self, options: Sequence[str], owner_id: str = "", look: Look | None = None
     ) -> dict[str, Any]:
         """Returns the result of `ckptfs mount --json`. Waits if another job has just claimed the store."""
-        if not presence.exists(self.path):
+        # the mount of a killed job stays if the site has erased its RAM
+        if not (mounts.is_dead(str(self.path)) or presence.exists(self.path)):
             self.path.mkdir(mode=0o700, parents=True)
             self._is_new_directory = True
         status, result = self._try(options, owner_id, look)
