@@ -6,15 +6,26 @@ import random
 import shutil
 import signal
 import stat
+import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from fs.errors import CkptfsError
+from fs.metadata.database import Index
+from fs.metadata.store_identity import arena_id, earlier_ids, renew_arena_id
+from fs.storage.directory.store import DirectoryStore
+from fs.storage.owner import Owned, Owner, release_ended
+from fs.storage.ownership import Ownership
 from mount.daemon.supervision import shutdown
 from mount.daemon.supervision.signals import SHUTDOWN_SIGNAL
+from mount.leftovers import rescue
+from mount.protocol.answers import UnsavedAnswer, UnsavedReport
 from mount.system import disk_copy, mounts
+from mount.system.run_dir import RunDir
 from tests.mount.test_drain import wait_for_end
 from tests.support import harness
 from tests.support.harness import Mount
@@ -130,13 +141,13 @@ def test_reboot_keeps_what_a_bare_directory_keeps(start, disk, local, tmp_path, 
     boot(mount, *options)
     assert tree(mount.path) == tree(control)
     assert {path: path.lstat().st_mtime_ns for path in times} == times
-    assert not [*local.iterdir()]
     if has_store:
         mount.cli("wait", str(mount.path), "--timeout", str(DEADLINE_S))
         assert tree(disk.path).items() >= tree(control).items()
         # the store can keep an old name a little longer, since its writer still runs
         deleted = [disk.path / name for name in tree(disk.path).keys() - tree(control).keys()]
         wait_until(lambda: not any(map(os.path.lexists, deleted)), f"the deletion of {deleted}")
+        wait_until(lambda: not [*local.iterdir()], "the deletion of the copy")
 
 
 def test_stored_files_do_not_go_to_the_disk(start, disk, local) -> None:
@@ -156,7 +167,7 @@ def test_stored_files_do_not_go_to_the_disk(start, disk, local) -> None:
     assert (mount.path / "stored").read_bytes() == data
 
 
-def test_old_copy_undoes_no_later_change(start) -> None:
+def test_old_copy_undoes_no_later_change(start, local) -> None:
     mount = start()
     (mount.path / "a").write_text("a")
     stop(mount)
@@ -165,6 +176,136 @@ def test_old_copy_undoes_no_later_change(start) -> None:
     mount.kill_supervisor()
     boot(mount)
     assert os.listdir(mount.path) == []
+    (aside,) = mount.run_dir.glob("*.aside-*")
+    assert (aside / "arena/unsaved/a").read_text() == "a"
+    assert "to copy them yourself" in " ".join(mount.warnings.split())
+    mount.cli("umount", aside.name, "--discard", "--force")
+    assert not [*local.iterdir()]
+
+
+def stop_during_outage(start, disk, *, is_empty: bool) -> Mount:
+    """Leaves the files "kept" and "deleted" only in the RAM and on the disk."""
+    mount = start(*disk.option)
+    if not is_empty:
+        (mount.path / "stored").write_text("stored")
+        mount.cli("wait", str(mount.path))
+    os.listdir(mount.path)
+    disk.go_offline()
+    for name in ("kept", "deleted"):
+        (mount.path / name).write_text(name)
+    stop(mount)
+    disk.go_online()
+    return mount
+
+
+@contextlib.contextmanager
+def refusing(directory: Path) -> Iterator[None]:
+    """Lets a directory of a store take no files."""
+    directory.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "none", directory], check=True)
+    try:
+        yield
+    finally:
+        harness.detach(str(directory))
+
+
+def test_crash_during_the_outage_loses_nothing_that_a_stop_has_saved(start, disk, local) -> None:
+    with refusing(disk.path / "run"):
+        mount = start(*disk.option)
+        for name in ("kept", "deleted"):
+            (mount.path / "run" / name).write_text(name)
+        stop(mount)
+        boot(mount, *disk.option)
+        (mount.path / "run/deleted").unlink()
+        mount.kill_supervisor()
+    boot(mount, *disk.option)
+    wait_until(lambda: not [*local.iterdir()], "the upload of the copy")
+    rescued = {path.name: path.read_text() for path in disk.path.glob("unsaved-*/run/*")}
+    assert rescued == {"kept": "kept", "deleted": "deleted"}
+    assert os.listdir(mount.path / "run") == os.listdir(disk.path / "run") == []
+
+
+@pytest.mark.parametrize(
+    ("reports", "lacks_nothing"),
+    [
+        ([], True),
+        ([("skipped", False), ("writing", True)], True),
+        ([("local", True)], False),
+        ([("writing", False)], False),
+        (None, False),
+    ],
+)
+def test_used_copy_stays_while_the_store_lacks_a_file(monkeypatch, reports, lacks_nothing) -> None:
+    unsaved = [UnsavedReport("a", 1, 1, state, "", is_log) for state, is_log in reports or ()]
+    answer = CkptfsError("no answer") if reports is None else UnsavedAnswer(unsaved)
+    monkeypatch.setattr(rescue, "ask_worker", mock.Mock(side_effect=[answer]))
+    assert rescue._lacks_nothing(mock.Mock()) == lacks_nothing
+
+
+@pytest.mark.parametrize(
+    ("reboots", "is_empty"),
+    [(False, True), pytest.param(True, False, marks=pytest.mark.long)],
+)
+def test_copy_from_a_snapshot_is_refused(start, disk, local, tmp_path, reboots, is_empty) -> None:
+    mount = stop_during_outage(start, disk, is_empty=is_empty)
+    snapshot = shutil.copytree(local, tmp_path / "snapshot")
+    if reboots:
+        erase_ram(mount)
+    mount.mount(size="128MiB", extra_args=disk.option)
+    (mount.path / "deleted").unlink()
+    stop(mount)
+    erase_ram(mount)
+    shutil.copytree(snapshot, local, dirs_exist_ok=True)
+    refused = mount.cli("mount", str(mount.path), "--name", mount.name, *disk.option, check=False)
+    assert refused.returncode and "--set-aside" in refused.stderr
+    assert (disk.path / "kept").exists() and not (disk.path / "deleted").exists()
+
+
+def test_only_the_newest_copy_of_an_arena_gets_its_store(tmp_path) -> None:
+    """The store may not have seen the ids that the arena had during an outage."""
+    (tmp_path / "store").mkdir()
+    store = DirectoryStore(str(tmp_path / "store"))
+
+    def claim(index: Index) -> None:
+        me = Owner(arena_id(index), "a", term_s=0)
+        Ownership(store, me, knows=True, earlier_ids=earlier_ids(index)).claim()
+        release_ended(store, me.id)
+
+    with contextlib.closing(Index(tmp_path / "own", check=False)) as own:
+        claim(own)
+    shutil.copy(tmp_path / "own", tmp_path / "old")
+    with (
+        contextlib.closing(Index(tmp_path / "own", check=False)) as own,
+        contextlib.closing(Index(tmp_path / "old", check=False)) as old,
+    ):
+        for index in (own, own, own, old):
+            renew_arena_id(index)
+        claim(own)
+        with pytest.raises(Owned, match="since this arena was last mounted"):
+            claim(old)
+        claim(own)
+
+
+def test_failed_write_keeps_the_last_copy(monkeypatch, tmp_path, local) -> None:
+    monkeypatch.setenv(disk_copy.VARIABLE, str(local))
+    monkeypatch.setattr(disk_copy, "_sync_filesystem", lambda _: None)
+    (run := RunDir("a", tmp_path / "ram")).make()
+    (index := run.path / disk_copy.INDEX).write_text("old")
+    disk_copy.write(run.path, index, ())
+    disk_copy.mark_used(run.path)
+    index.write_text("new")
+    with mock.patch.object(disk_copy, "_copy_file", side_effect=OSError), pytest.raises(OSError):
+        disk_copy.write(run.path, index, ())
+    (place,) = local.glob("*/*")
+    assert (place / disk_copy.INDEX).read_text() == "old" and disk_copy.is_used(place)
+    monkeypatch.setattr(disk_copy, "_free_bytes", lambda _: 0)  # only the last copy makes room
+    disk_copy.write(run.path, index, ())
+    assert (place / disk_copy.INDEX).read_text() == "new" and not disk_copy.is_used(place)
+    for name, age_s in (("b+new", 2 * 86400), ("c+new", 3600), ("a", 2 * 86400)):
+        place.with_name(name).mkdir(exist_ok=True)
+        os.utime(place.with_name(name), (time.time() - age_s,) * 2)
+    disk_copy.erase_unfinished(run.path.parent)
+    assert sorted(os.listdir(place.parent)) == ["a", "c+new"]
 
 
 def test_only_a_discard_erases_the_copy(start, local, tmp_path) -> None:
@@ -198,6 +339,27 @@ def test_files_of_the_local_disk_survive_too(start, tmp_path) -> None:
     stop(mount)
     boot(mount, *options)
     assert all((mount.path / name).read_bytes() == name.encode() + data for name in "abcd")
+
+
+@pytest.mark.long
+def test_used_copy_lacks_the_deleted_files_of_the_local_disk(start, tmp_path) -> None:
+    options = "--disk", str(tmp_path / "nvme"), "--size", "64MiB"
+    mount, data = start(*options), os.urandom(20 << 20)
+    for name in "abcd":
+        (mount.path / name).write_bytes(name.encode() + data)
+    stop(mount)
+    boot(mount, *options)
+    arena = mount.run_dir / mount.name / "arena"
+    inos = {name: (mount.path / name).stat().st_ino for name in "abcd"}
+    deleted = next(name for name in "abcd" if (arena / f"data/{inos[name]}").is_symlink())
+    contents = (arena / f"data/{inos[deleted]}").resolve()
+    (mount.path / deleted).unlink()
+    wait_until(lambda: not contents.exists(), "the deletion on the disk")
+    mount.kill_supervisor()
+    boot(mount, *options)
+    left = {path.name: path for path in mount.run_dir.glob("*.aside-*/arena/unsaved/*")}
+    assert left.keys() == {*"abcd"} - {deleted}
+    assert all(path.read_bytes() == name.encode() + data for name, path in left.items())
 
 
 def test_damaged_copy_gives_no_wrong_bytes(start, local) -> None:

@@ -3,6 +3,7 @@
 import errno
 import os
 import re
+import shutil
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -192,6 +193,39 @@ def test_last_node_brings_its_files_over_a_reboot(site, tmp_path):
     a.start(*options)
     assert [(a.path / name).read_text() for name in ("new", "stored")] == ["only here", large]
     site.await_stored("new", "only here")
+
+
+def stop_during_outage(site, tmp_path):
+    """Returns the only node of a cluster, which has the file "new" only in its RAM and on its disk."""
+    a = site.node("a")
+    a.mount.env[disk_copy.VARIABLE] = str(tmp_path / "unsaved")
+    a.start("--cluster", "auto", "--durable", site.store)
+    save(a, "stored", "durable")
+    with open(a.path / "new", "w") as file:
+        away = site.store.rename(site.store.with_name("away"))
+        file.write("only here")
+    assert a.mount.cli("umount", str(a.path), "--no-drain", check=False).returncode == 6
+    away.rename(site.store)
+    return a
+
+
+@pytest.mark.long
+def test_cluster_refuses_a_copy_from_a_snapshot(site, tmp_path):
+    a, local = stop_during_outage(site, tmp_path), tmp_path / "unsaved"
+    options = "--cluster", "auto", "--durable", site.store
+    snapshot = shutil.copytree(local, tmp_path / "snapshot")
+    erase_ram(a.mount)
+    a.start(*options)
+    wait_until(lambda: not [*local.iterdir()], "the deletion of the copy")
+    assert (site.store / "new").read_text() == "only here"
+    (a.path / "new").unlink()
+    a.mount.cli("umount", str(a.path))
+    erase_ram(a.mount)
+    shutil.copytree(snapshot, local, dirs_exist_ok=True)
+    with pytest.raises(Exception, match=r"restore\s+from\s+an\s+image"):
+        a.start(*options)
+    a.start(*options, "--set-aside")
+    assert os.listdir(a.path) == ["stored"]
 
 
 def write_rules(site):

@@ -55,14 +55,14 @@ class Account:
         for name in ("store", "mnt"):
             os.chown(base / name, UID, UID)
 
-    def run(self, line, job="", status=0, shm="50%", limit_s=PROGRAM_S):
+    def run(self, line, job="", status=0, shm="50%", limit_s=PROGRAM_S, as_root=":"):
         """Runs a line of the shell in the store, and returns the output. $JOB runs the script *job*."""
         (self.base / "job").write_text(job)
         machine = f"""{DROP_OTHER_MOUNTS}; mount -t tmpfs -o size={shm} none /dev/shm; mount -t tmpfs none /run
             mknod -m 666 /run/fuse c 10 229; mount --bind /run/fuse /dev/fuse
             echo user:x:{UID}:{UID}::/:/bin/sh > /run/passwd; mount --bind /run/passwd /etc/passwd
             mount --bind -r "$1" source; mount --bind -r "$2" libraries
-            mount --bind store store; cd store
+            mount --bind store store; cd store; {as_root}
             setpriv --reuid {UID} --regid {UID} --groups {PROJECT} sh -ec "$3" """
         # all processes and mounts end with the PID namespace
         isolated = "unshare --mount --pid --kill-child --mount-proc sh -ec".split()
