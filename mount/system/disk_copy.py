@@ -166,7 +166,8 @@ def write(run_path: Path, index: Path, skipped: Collection[Path]) -> None:
         erase(place)
         new.rename(place)
         (place / f"{FILES}.new").rename(place / FILES)
-        _sync_filesystem(place)
+        for directory in (place, place.parent):
+            _sync_directory(directory)
     except BaseException:
         with contextlib.suppress(OSError):
             erase(new)
