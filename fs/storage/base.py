@@ -14,12 +14,13 @@ A key is the path of a file relative to the mount, with "/" between its parts. f
 names that are not UTF-8 are written. A key that ends in "/" is a directory. Metadata are ASCII names and values.
 """
 
+import contextlib
 import errno
 import io
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Container, Mapping, Sequence, Sized
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
 
@@ -348,6 +349,7 @@ class OpenFile(Protocol):
     """See fs.storage.directory.open_object. *info*: the object at the time of the open."""
 
     info: ObjectInfo
+    fd: int
 
     def is_beginning(self, tail: bytes, wanted: Digests) -> bool: ...
 
@@ -364,6 +366,18 @@ class Lender(Protocol):
         ...
 
 
+class Predecessor(NamedTuple):
+    """An earlier version of a file, under another key. *rights*: those that the mount knew for it.
+
+    *file*: the object, if it has lost that key.
+    """
+
+    key: str
+    etag: str
+    rights: dict[str, str]
+    file: OpenFile | None = None
+
+
 class EarlierRights:
     """The rights that the mount knew for the keys that it is changing, which the store may have changed since."""
 
@@ -372,6 +386,16 @@ class EarlierRights:
     def __init__(self) -> None:
         self._notes: OrderedDict[str, tuple[dict[str, str], bool]] = OrderedDict()
         self._lock = threading.Lock()
+        self.predecessors: dict[str, Predecessor] = {}
+
+    @contextlib.contextmanager
+    def inheriting(self, key: str, predecessor: Predecessor) -> Iterator[None]:
+        """Surrounds the upload of a file that gets the rights of its predecessor, or is private if that is gone."""
+        self.predecessors[key] = predecessor
+        try:
+            yield
+        finally:
+            self.predecessors.pop(key, None)
 
     def note(self, key: str, meta: dict[str, str], *, is_same_file: bool) -> None:
         with self._lock:
@@ -382,6 +406,8 @@ class EarlierRights:
 
     def get(self, key: str) -> tuple[dict[str, str], bool]:
         """Returns the metadata, which may be empty, and whether the key keeps its file."""
+        if (predecessor := self.predecessors.get(key)) is not None:
+            return predecessor.rights, True
         return self._notes.get(key, ({}, False))
 
 

@@ -29,6 +29,7 @@ from fs.storage.base import (
     ObjectMissing,
     ObjectStore,
     PlainDirectory,
+    Predecessor,
     StoreError,
     StoreRefused,
     UploadMissing,
@@ -58,6 +59,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     *offset*: the old object has that many bytes, and *data* are appended to it.
     *has_contents*: if not, only the author of the intent can make this change.
     *spare*: the key to which the old object is copied first. *series*: its manifest may name such a key instead.
+    *predecessor*: key and ETag of the object whose rights it gets.
     """
 
     key: str
@@ -71,6 +73,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     series: str = ""
     offset: int | None = None
     has_contents: bool = True
+    predecessor: tuple[str, str] | None = None
 
     def __post_init__(self) -> None:
         _require_path(self.key)
@@ -234,8 +237,14 @@ class _Finisher:
             if position in due and self._directory is not None:
                 self._directory.rename(due[position])
             if change is not None and change.key in left:
-                self._make(change, [(part.number, part.etag) for part in parts.get(change.key, ())])
+                with self._inheriting(change):
+                    self._make(change, [(p.number, p.etag) for p in parts.get(change.key, ())])
         return True
+
+    def _inheriting(self, change: NameChange) -> contextlib.AbstractContextManager[None]:
+        if self._directory is None or change.predecessor is None:
+            return contextlib.nullcontext()
+        return self._directory.earlier.inheriting(change.key, Predecessor(*change.predecessor, {}))
 
     def _head(self, key: str | None) -> ObjectInfo | None:
         self._on_progress()

@@ -255,6 +255,45 @@ def test_job_without_root_widens_no_file(base, is_container):
     assert sorted(os.listdir(store)) == sorted([HIDDEN, *(f"d{number}" for number in range(30))])
 
 
+RENAMES = (
+    "mv $name $name.new",
+    "mv $name $name.new; echo next > $name",
+    "echo wide > $name.new; mv $name $name.new",
+    "mkdir -m 711 $name.d; echo 1 > $name.d/other; mv $name $name.d/${name#*/}.new",
+    "ln $name $name.new; rm $name",
+    "exec 5>> $name; mv $name $name.new; exec 5>&-",
+)
+
+
+@pytest.mark.parametrize("is_container", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_job_without_root_widens_no_file_that_it_renames(base, is_container):
+    rng, site = random.Random(SEED), UserSite(base, "ext4")
+    store, script, moved = site.shared / "store", [], {}
+    for number in range(4 * len(RENAMES)):
+        (folder := store / f"d{number}").mkdir()
+        shuffle_rights(rng, folder, (ME,))
+        if rng.random() < 0.3:
+            os.setxattr(folder, DEFAULT_ACL, random_acl(rng, (0, 5, 7)))
+        for name in (f"d{number}/last.pt", f"d{number}/notes"):
+            (store / name).write_text("old")
+            shuffle_rights(rng, store / name, (ME,))
+            rename = RENAMES[number % len(RENAMES)]
+            size = 9_000_000 if number < len(RENAMES) and name.endswith(".pt") else 4
+            script.append(f"name={name}; yes new | head -c {size} > $name; {rename}")
+            inside = f".d/{name.partition('/')[2]}" if "mkdir" in rename else ""
+            moved[f"{name}{inside}.new"] = name
+    bare = granted(store, moved.values())
+    before = {name: facts(store / name) for name in moved.values()}
+    container = "unshare --user --map-current-user --mount".split() if is_container else ()
+    site.run(store, "\n".join(script), mountpoint=store, prefix=container)
+    assert {(store / name).read_text()[:4] for name in moved} == {"new\n"}
+    assert not {(uid, moved[name], right) for uid, name, right in granted(store, moved)} - bare
+    for name, old in moved.items():
+        _, gid, _, acl = before[old]
+        can_be_kept = gid == ME and not acl if is_container else gid != 0
+        assert facts(store / name) == before[old] or not can_be_kept, name
+
+
 @pytest.mark.parametrize(
     ("entries", "mode"),
     [

@@ -24,6 +24,7 @@ from fs.storage.base import (
     Meta,
     ObjectInfo,
     ObjectMissing,
+    Predecessor,
     StoreError,
     TransferDamaged,
 )
@@ -49,7 +50,7 @@ from fs.storage.directory.tree import (
     sync_parent,
 )
 from fs.storage.local_ids import is_real_root, local_gid
-from fs.storage.object_metadata import ALL_READERS, ObjectMeta, parse_metadata
+from fs.storage.object_metadata import ALL_READERS, ObjectMeta, is_symlink, parse_metadata
 from fs.syscalls import copy_file_range, memfd_create
 
 COPY_BYTES = 64 << 20
@@ -138,10 +139,16 @@ class AtomicFiles:
     def _inherit(
         self, fd: int, key: str, wanted: ObjectMeta, original: tuple[int, str] | None
     ) -> bool:
-        """Gives a file the rights of its original, or of the file that it overwrites. Returns False without either."""
+        """Gives a file the rights of its original, its predecessor, or the file that it overwrites, if it has any."""
         with contextlib.ExitStack() as stack:
             if original is not None:
                 old, key = original
+            elif (predecessor := self._attributes.earlier.predecessors.get(key)) is not None:
+                if (found := self._open_predecessor(predecessor, stack)) is None:
+                    permissions.set_owner(fd, wanted)
+                    permissions.set_mode(fd, (wanted.mode or 0o600) & stat.S_IRWXU)
+                    return True
+                old = found
             else:
                 try:
                     old = stack.enter_context(
@@ -157,6 +164,17 @@ class AtomicFiles:
                 return False  # another user has replaced it
             permissions.set_like_old(fd, old, wanted, known, is_copy=original is not None)
             return True
+
+    def _open_predecessor(self, wanted: Predecessor, stack: contextlib.ExitStack) -> int | None:
+        if wanted.file is not None:
+            fd, info = wanted.file.fd, wanted.file.info
+        else:
+            try:
+                fd, info = stack.enter_context(self.opened(wanted.key))
+            except ObjectMissing, PermissionError:
+                return None
+        is_same = info.etag == wanted.etag or is_plain(info.etag)  # a user may have edited it
+        return fd if is_same and not is_symlink(info.meta) else None
 
     def _record(self, target: int | bytes, key: str, meta: Meta, etag: str) -> str:
         """Saves the attributes of a key's next file. Those of its present file stay valid. Returns *etag*."""

@@ -14,7 +14,7 @@ class OpenObject:
     """Owns *fd*, and closes it when no thread uses it any more. All methods block, and raise OSError."""
 
     def __init__(self, fd: int, info: ObjectInfo) -> None:
-        self._fd = fd
+        self.fd = fd
         self.info = info
         self._version = version_of(os.fstat(fd))
 
@@ -23,19 +23,19 @@ class OpenObject:
         digests = parse_metadata(self.info.meta, self.info.size).digests
         if digests is None or self._is_edited():
             return False
-        is_intact = has_checksums(self._fd, self.info._replace(meta={}), b"", digests)
+        is_intact = has_checksums(self.fd, self.info._replace(meta={}), b"", digests)
         return not (is_intact or self._is_edited())
 
     def is_beginning(self, tail: bytes, wanted: Digests) -> bool:
         """Returns whether the file would have the *wanted* checksums if *tail* were appended."""
-        return has_checksums(self._fd, self.info, tail, wanted)
+        return has_checksums(self.fd, self.info, tail, wanted)
 
     def _is_edited(self) -> bool:
-        return version_of(os.fstat(self._fd)) != self._version
+        return version_of(os.fstat(self.fd)) != self._version
 
     def read(self, offset: int, size: int) -> tuple[bytes, int]:
         """Returns a range, and the present size of the file."""
-        return os.pread(self._fd, size, offset), os.fstat(self._fd).st_size
+        return os.pread(self.fd, size, offset), os.fstat(self.fd).st_size
 
     def __del__(self) -> None:
-        close_outside_loop(self._fd)
+        close_outside_loop(self.fd)

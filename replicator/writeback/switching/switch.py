@@ -418,7 +418,8 @@ class Switch:
         else:
             data, meta, digests = await self._small(found)
             request = partial(store.put, hidden, data, meta)
-        etag = await self.transfer.caller.attempt(key, "uploading", request)
+        send = self.writer.predecessors.sender(hidden, attr.ino, request)
+        etag = await self.transfer.caller.attempt(key, "uploading", send)
         row = row._replace(etag=etag, at_ns=self.transfer.now_ns())
         self._filled[hidden] = MovedObject(hidden, row, digests, entry_id)
         self._new_keys.setdefault(version, hidden)
@@ -540,6 +541,8 @@ class Switch:
         assert found.new is not None
         attr, change = found.new.attr, self._deletion(found)
         version, is_file = (attr.ino, attr.version), stat.S_ISREG(attr.mode)
+        if earlier := self.writer.predecessors.find(found.key, attr.ino):
+            change = replace(change, predecessor=(earlier.key, earlier.etag))
         if is_file and found.new.text is None and (source := self.parts.source_of(found)):
             sources: tuple[str, ...] = (
                 source.key,

@@ -58,7 +58,7 @@ from fs.storage.object_metadata import (
 )
 from fs.storage.ownership import is_shared
 from fs.storage.retry import KeyRefused
-from fs.threads import for_each, run_in_thread
+from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from replicator.writeback.context import DAMAGED_COPY, CutOutdated, TransferContext
 from replicator.writeback.planning.differences import Differences, Version
@@ -66,6 +66,7 @@ from replicator.writeback.transfer.collisions import NOT_DELETED, Collision, rec
 from replicator.writeback.transfer.confirmations import not_confirmed_by_listing, require_shown
 from replicator.writeback.transfer.directory_times import copy_times
 from replicator.writeback.transfer.multipart import CompletedParts, begin_upload, complete_upload
+from replicator.writeback.transfer.predecessors import Predecessors
 from replicator.writeback.transfer.proof import (
     GuardedChange,
     KnownObject,
@@ -127,6 +128,7 @@ class ObjectWriter:
         self._copies: set[int] = set()
         self._reuploads: set[Reupload] = set()
         self._rewritten: set[str] = set()  # logs whose next version replaces the object
+        self.predecessors = Predecessors(transfer)
         self.written_objects = 0
         self.written_bytes = 0
 
@@ -490,6 +492,10 @@ class ObjectWriter:
         pages = {f"{unit}/{at}": keys[at : at + MAX_STEPS] for at in range(0, len(keys), MAX_STEPS)}
         for name, page in pages.items():
             await transfer.record_intent(name, page)
+        staying = {one.now.ino for one in arrived.values()}
+        async for row in in_slices(filter(None, map(objects.get, keys))):
+            if row.ino not in staying:
+                await self.predecessors.before_change(row.key, None)
         lock = trio.Lock()
         async with lock:
             while not transfer.may_commit():  # noqa: ASYNC110 (no event to wait for)
@@ -556,6 +562,7 @@ class ObjectWriter:
         """Sends a request that changes an object, and records the result. *entry_id*: its multipart upload, if any."""
         transfer = self._transfer
         async with self._locks.setdefault(key, trio.Lock()):
+            await self.predecessors.before_change(key, wanted)
             while not transfer.may_commit() or await self._uploads.abort_others(key, entry_id):  # noqa: ASYNC110
                 await trio.sleep(PERMISSION_POLL_S)
             check()
@@ -568,10 +575,11 @@ class ObjectWriter:
                     transfer.objects.set_digests(wanted.ino, wanted.version, digests)
             transfer.fault("commit:begun")
             change = GuardedChange(transfer.objects, key, wanted)
+            send: Callable[[], str] = partial(change.send, transfer.store, request)
+            if wanted is not None:
+                send = self.predecessors.sender(key, wanted.ino, send)
             try:
-                etag = await transfer.caller.attempt(
-                    key, action, lambda: change.send(transfer.store, request)
-                )
+                etag = await transfer.caller.attempt(key, action, send)
             except KeyRefused, _CopyRefused:
                 if (
                     was_sure and change.attempts == 1
@@ -626,6 +634,7 @@ class ObjectWriter:
         """
         transfer = self._transfer
         before = transfer.objects.get(key)
+        self.predecessors.after_change(found)
         with transfer.index.transaction():
             if found is None:
                 transfer.objects.drop(key)

@@ -1,0 +1,83 @@
+"""Finds the stored file whose group and ACL an upload must get, if the job has renamed it after a change.
+
+The mount has no ACLs, and without root it knows only one group. So they pass from file to file in a directory store.
+
+Invariant: an object that leaves before its file is stored under another name stays open until then.
+"""
+
+import contextlib
+import itertools
+import stat
+from collections.abc import Callable
+from functools import partial
+
+from fs.metadata.object_table import StoredObject
+from fs.storage.base import ObjectMissing, OpenFile, Predecessor, StoreRefused, as_directory
+from fs.storage.object_metadata import rights_as_metadata
+from fs.types import InodeNumber
+from replicator.writeback.context import TransferContext
+
+MAX_OPEN = 256  # further files become private
+
+
+class Predecessors:
+    """Does nothing for a bucket."""
+
+    def __init__(self, transfer: TransferContext) -> None:
+        self._transfer = transfer
+        self._directory = as_directory(transfer.store)
+        self._left: dict[InodeNumber, Predecessor] = {}
+
+    def _rows(self, number: InodeNumber) -> list[StoredObject]:
+        node_ids = self._transfer.index.node_ids
+        nodes = node_ids.node(number), *node_ids.older(number)
+        return [row for node in nodes for row in self._transfer.objects.of(node)]
+
+    def _has_name(self, number: InodeNumber) -> bool:
+        attr = self._transfer.index.attr_by_number(number)
+        return attr is not None and attr.nlink > 0 and stat.S_ISREG(attr.mode)
+
+    async def before_change(self, key: str, wanted: StoredObject | None) -> None:
+        """Call it before the object of a key is deleted, or replaced by *wanted*."""
+        objects = self._transfer.objects
+        if self._directory is None or (row := objects.get(key)) is None:
+            return
+        number = self._transfer.index.node_ids.ino(row.ino)
+        if (wanted and objects.are_of_one_file(row, wanted)) or not self._has_name(number):
+            return
+        if self._rows(number) == [row]:
+            file = await self._transfer.caller.attempt(key, "reading", partial(self._open, key))
+            self._left[number] = _predecessor(row)._replace(file=file)
+
+    def _open(self, key: str) -> OpenFile | None:
+        with contextlib.suppress(ObjectMissing, StoreRefused):
+            if self._directory is not None and len(self._left) < MAX_OPEN:
+                return self._directory.open_object(key)
+        return None
+
+    def after_change(self, now: StoredObject | None) -> None:
+        """Closes the file that *now* has followed, and some whose successors the job has deleted."""
+        if self._left and now is not None:
+            self._left.pop(self._transfer.index.node_ids.ino(now.ino), None)
+        for number in list(itertools.islice(self._left, MAX_OPEN)):
+            if not self._has_name(number):
+                del self._left[number]
+
+    def find(self, key: str, ino: int) -> Predecessor | None:
+        """Returns None for a new file, and for one that has an object under this key."""
+        if self._directory is None:
+            return None
+        rows = self._rows(number := self._transfer.index.node_ids.ino(ino))
+        if any(row.key == key or not stat.S_ISREG(row.mode) for row in rows):
+            return None
+        return self._left.get(number) or next(map(_predecessor, rows), None)
+
+    def sender(self, key: str, ino: int, send: Callable[[], str]) -> Callable[[], str]:
+        """Returns *send*, which stores a version of a file under a key, with the rights of its predecessor."""
+        if self._directory is None or (found := self.find(key, ino)) is None:
+            return send
+        return self._directory.earlier.inheriting(key, found)(send)
+
+
+def _predecessor(row: StoredObject) -> Predecessor:
+    return Predecessor(row.key, row.etag, rights_as_metadata(row.mode, row.uid, row.gid))
