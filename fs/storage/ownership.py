@@ -83,6 +83,10 @@ _KEY_AT = {
 }  # position of the key that a call changes
 
 
+class Replaced(StoreRefused):
+    """Another owner has taken the store for good."""
+
+
 class Ownership:
     """Claims an object store for one owner and renews the claim.
 
@@ -121,6 +125,7 @@ class Ownership:
         self.created_s = time.monotonic()
         self.missed_ns = 0  # when this owner has last found its record missing
         self.inherited: list[str] = []  # warnings about files that the last owner has left
+        self.waiting: list[str] = []  # a warning while calls wait for another job
         # a release waits for a renewal, and a second release for the first: the process exits after it
         self._writing = trio.Lock()
         self._free_prefixes: set[str] = set()  # directories without a live owner of their own
@@ -419,7 +424,7 @@ class Ownership:
         try:
             self._require_claimable(found := self._read()[0])
         except Owned as error:
-            raise StoreRefused(str(error)) from None
+            raise Replaced(str(error)) from None
         return bool(self._rival) or (found is not None and self._me.id in found.sharers)
 
     def expects_return(self) -> bool:
@@ -453,7 +458,7 @@ class Ownership:
         """Returns the warnings for `ckptfs status`."""
         if self._refusal:
             return [f"uploads stopped: {self._refusal}"]
-        return [self._sharing_text()] if self._rival else []
+        return [self._sharing_text(), *self.waiting] if self._rival else self.waiting
 
     def _sharing_text(self) -> str:
         return (

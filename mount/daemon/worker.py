@@ -35,6 +35,8 @@ from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
+from fs.storage.base import HIDDEN
+from fs.storage.boards import DirectoryBoard
 from fs.syscalls import exit_with_parent
 from fs.threads import run_in_thread
 from fs.writers.recording import RecordingVfs
@@ -46,6 +48,7 @@ from mount.monitoring import log_format
 from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
+from mount.node.others.pauses import Pauses
 from mount.node.reports.unowned import log_unowned
 from mount.system.shared_state import KERNEL_FILE
 from mount.upgrade.takeover import record_formats, require_same_formats
@@ -147,6 +150,7 @@ async def _serve(
     control: socket.socket,
     last_drain: LastDrain,
     earlier: KernelState | None,
+    pauses: Pauses | None,
 ) -> None:
     vfs, resources = node.vfs, node.core.resources
     run_dir, rights = Path(arguments["run_dir"]), StoreRights(node, arguments["root"])
@@ -178,6 +182,8 @@ async def _serve(
         nursery.start_soon(_report_serving, session, link)
         nursery.start_soon(_sweep, node, run_dir)
         nursery.start_soon(rights.run)
+        if pauses is not None:
+            nursery.start_soon(pauses.run)
         nursery.start_soon(vfs.writing.run)
         nursery.start_soon(vfs.unclosed.run)
         gc.freeze()  # a full collection would examine the clients of etcd and S3 for 40 ms
@@ -309,8 +315,22 @@ def main() -> None:
             node.store_looks,
             last_drain.before_statfs,
         )
+    pauses = None
+    if (
+        resources.claim is not None
+        and arguments.get("covers_store")
+        and core.settings.store_directory
+    ):
+        ops.turn = pauses = Pauses(
+            DirectoryBoard(Path(core.settings.store_directory, HIDDEN)),
+            Path(arguments["run_dir"]),
+            resources.claim.ownership,
+            core.paths,
+            node.coordinator,
+            is_fresh=resources.fresh,
+        )
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
-        trio.run(_serve, node, session, arguments, link, control, last_drain, earlier)
+        trio.run(_serve, node, session, arguments, link, control, last_drain, earlier, pauses)
     finally:
         pyfuse3.close(unmount=False)

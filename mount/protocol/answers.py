@@ -497,10 +497,12 @@ class ImportAnswer(Answer):
     """*timed_out*: only a part of the names is imported; ask again.
 
     *is_small*: the publisher follows the whole bucket, so no program has to wait for a listing.
+    *is_stored*: whether the store has a claimed name, if another program has changed that unseen.
     """
 
     timed_out: bool = False
     is_small: bool = False
+    is_stored: bool | None = None
 
 
 class FsyncAnswer(Answer):

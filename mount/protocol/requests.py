@@ -258,6 +258,7 @@ class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
 
     *listed*: a directory. The answer is `timed_out` while only a part of its new names is added; if *is_awaited*, the
     publisher adds more first.
+    *is_claim*: the answer says whether the store differs from the mount at the only path.
     *updated*: a key to compare before each of its uploads. The last two fields describe it, as in
     fs.storage.directory.updated_files.
     """
@@ -265,6 +266,7 @@ class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
     keys: list[str]
     is_awaited: bool = False
     listed: str | None = None
+    is_claim: bool = False
     updated: str = ""
     is_certain: bool = False
     base: tuple[int, int] | None = None

@@ -119,6 +119,7 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
                 raise
 
         # 3. Mount, once the last owner of the store has ended: with its RAM, or else empty.
+        mount.session = meeting.session
         team = form_team(meeting, mount)
         stack.callback(team.close)
         stack.enter_context(processes.guarded(guard.__name__, run.name, lock_fd))

@@ -11,6 +11,7 @@ PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
 AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
 KERNEL_FILE = "kernel-state"  # of a mount that has joined another cluster (fs.fuse.kernel_state)
 BOARD_FILE = "board"  # of a job's node: "SESSION PLACE" of the board that admits nodes
+SESSION_FILE = "session"  # of a job's node: the `view` in the notes of its starts
 RESCUE_FILE = "rescued"  # of an arena that was set aside: a warning about its unsaved files
 UPLOADED_FILE = "uploaded-{}"  # for the user with this number: where the files of an aside are now
 OWNERS_FILE = "owners"  # of a job's node: the owners of the store for which its arena counts

@@ -59,6 +59,8 @@ async def compare(node: Node, request: CompareRequest, job: Job) -> ImportAnswer
                 await watch.compare(path)
         else:
             watch.note(request.keys)
+        if request.is_claim and request.keys:
+            return ImportAnswer(is_stored=await watch.unseen_change(request.keys[0]))
         if request.listed is not None:
             if request.is_awaited:
                 await watch.add_more(request.listed)

@@ -196,7 +196,9 @@ class JobEntry:
             self.survey = survey = survey_nodes(meeting, self._run, settings, obstacle)
             if meeting.is_first:
                 session = meeting.session if meeting.step.job_nodes else ""
-                self._me = replace(self._me, places=survey.places, session=session)
+                self._me = replace(
+                    self._me, places=survey.places, session=session, view=meeting.session
+                )
                 turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting)
                 self._announce(turn)
                 action, why = self._with_reason(turn, why_bare)
@@ -298,7 +300,7 @@ class JobEntry:
         """Tells the other starts."""
         action, cause = turn
         if action is Action.JOIN and cause is not None:
-            self._me = replace(self._me, session=cause.session)
+            self._me = replace(self._me, session=cause.session, view=cause.session)
         phase = {Action.BARE: Phase.BARE, Action.CONTEND: None}.get(action, Phase.STARTING)
         self._presence.keep(self._me, phase, dict(self._others.overruled))
         if action is Action.MOUNT:

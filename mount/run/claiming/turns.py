@@ -33,6 +33,7 @@ class JobStart(msgspec.Struct, frozen=True):
     places: of its nodes (mount.run.claiming.claim.place_of)
     session: of its cluster, if further steps can join that
     process: on its first node
+    view: the session whose mount it uses
     """
 
     id: str
@@ -42,6 +43,7 @@ class JobStart(msgspec.Struct, frozen=True):
     places: frozenset[str] = frozenset()
     session: str = ""
     process: Process | None = None
+    view: str = ""
 
     @property
     def has_mounted(self) -> bool:

@@ -34,7 +34,7 @@ from mount.run.node.processes import JobError, pause_start, run_ckptfs
 from mount.run.node.start_waits import NOTICE_S, WaitNotice
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
-from mount.system.shared_state import BOARD_FILE, OWNERS_FILE
+from mount.system.shared_state import BOARD_FILE, OWNERS_FILE, SESSION_FILE
 from mount.system.small_files import replace_text
 
 RETRY_S = 5.0
@@ -75,6 +75,7 @@ class JobMount:
         self.is_warm = False
         self._is_cluster = False
         self._board = ""  # the text of BOARD_FILE
+        self.session = ""  # of SESSION_FILE
         self._options = [*options, "--name", run.name, "--json"]
         if "metrics" not in loaded.origins:
             self._options += ["--metrics", ""]  # jobs share nodes
@@ -199,6 +200,7 @@ class JobMount:
     def _make_run_directory(self) -> None:
         self.run.make()
         self.mark.write(self.run)
+        (self.run.path / SESSION_FILE).write_text(self.session)
         if self._board:
             (self.run.path / BOARD_FILE).write_text(self._board, errors="surrogateescape")
         else:

@@ -6,11 +6,12 @@ import time
 
 import pytest
 
-from fs.safety_times import BEAT_S
+from fs.safety_times import BEAT_S, GAP_S
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.owner import release_ended
+from mount.node.others.pauses import WAITING
 from mount.system.exit_status import EXIT_BUSY
-from tests.mount.run.claiming.test_other_jobs import finish, srun, start_notes, with_etcd
+from tests.mount.run.claiming.test_other_jobs import CLAIM, finish, srun, start_notes, with_etcd
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_directory_is_truth import TOOLS, bare, in_bucket
 from tests.s3.bucket import PREFIX
@@ -102,6 +103,83 @@ def test_successor_stops_if_a_paused_job_goes_on(site, returns):
         time.sleep(2 * BEAT_S)
         first[0].kill_all()
         finish(site, second)
+
+
+def wins_of(*tasks):
+    return sorted(line for task in tasks for line in task.output.splitlines() if "won " in line)
+
+
+@long
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=with_etcd)])
+@pytest.mark.parametrize("successor", ["running", "ended"])
+def test_job_that_continues_wins_no_claim_of_its_successor(site, nodes, successor):
+    bare(site.store, "mkdir -p deep/todo/task deep/done")
+    claims = f"""cd deep; {CLAIM}
+        if ln -s me link; then echo won symlink; fi; if ln $SLURM_JOB_ID hard; then echo won link; fi
+        if mv -T todo/task done/$SLURM_JOB_ID; then echo won rename; fi"""
+    begin = "touch deep/$SLURM_JOB_ID; ls -R"
+    script = f"{begin}; {STORE}; echo ready; await go; {claims}; mkdir own-$SLURM_PROCID"
+    first = srun(site, 1, nodes, script)
+    wait_until(lambda: "running" in start_notes(site), "the note")
+    pause(first)
+    # its files stay in RAM until its end
+    site.config.write_text(HOURLY)
+    second = srun(site, 2, "c", f"trap '' TERM; {begin}; {claims}; echo ready; await end")[0]
+    second.until_printed("ready")
+    if successor == "ended":
+        site.flag("end")
+        second.succeeds()
+    site.flag("go")
+    resume(first)
+    if successor == "running":
+        first[0].until_printed(WAITING)
+    finish(site, *first)
+    assert (wins_of(*first), len(wins_of(second))) == ([], 9)
+    assert len([*site.store.glob("deep/own-*")]) == len(nodes)
+
+
+@long
+def test_job_that_continues_takes_no_lock_of_its_successor(site):
+    locked = 'flock lock sh -ec \'mkdir "$SHARED/held"; echo locked; $0; rmdir "$SHARED/held"\''
+    first = srun(site, 1, "a", f"touch lock; {STORE}; echo ready; await go; {locked} true")
+    wait_until(lambda: "running" in start_notes(site), "the note")
+    pause(first)
+    hold = site.base / "hold"
+    hold.write_text("until [ -e $SHARED/end ]; do sleep 0.05; done")
+    (second,) = srun(site, 2, "b", f"trap '' TERM; {locked} 'sh {hold}'")
+    second.until_printed("locked")
+    site.flag("go")
+    resume(first)
+    first[0].until_printed(WAITING)
+    finish(site, *first)
+    assert "locked" in first[0].output
+
+
+@long
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=with_etcd)])
+def test_pause_without_a_successor_costs_no_claim(site, nodes):
+    pause(first := srun(site, 1, nodes, f"echo ready; await go; {CLAIM}"))
+    time.sleep(GAP_S + 1)
+    site.flag("go")
+    resume(first)
+    finish(site, *first)
+    assert len(set(wins_of(*first))) == len(wins_of(*first)) == 6
+    assert not any(WAITING in task.output for task in first)
+
+
+@long
+@pytest.mark.xfail(strict=True, reason="the store knows neither locks nor names in RAM")
+def test_successor_wins_nothing_that_the_paused_job_has_won(site):
+    script = "exec 5> lock; if flock -n 5; then echo won lock; fi; echo ready; await $SLURM_JOB_ID"
+    first = srun(site, 1, "a", script)
+    wait_until(lambda: "running" in start_notes(site), "the note")
+    pause(first)
+    site.flag("2")
+    (second,) = srun(site, 2, "b", script)
+    second.wait()
+    resume(first)
+    site.flag("1")
+    assert len(wins_of(*(task for task in (*first, second) if task.wait() == 0))) < 2
 
 
 @long
