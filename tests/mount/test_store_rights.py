@@ -9,11 +9,13 @@ from functools import partial
 
 import pytest
 
-from fs.storage.base import HIDDEN
+from fs.storage.base import HIDDEN, OWNER_KEY
 from fs.storage.directory import acls
 from fs.storage.directory.acls import ACCESS_ACL, DEFAULT_ACL, read_acl
 from fs.storage.directory.reach import Permissions, read_reach
 from fs.storage.directory.store import DirectoryStore
+from fs.storage.intents import INTENTS, Intent, NameChange, finish_intents
+from fs.storage.manifests import write_record
 from tests.cluster.conftest import NodeMaker
 from tests.fs.posix.lib import in_child
 from tests.fs.storage.test_directory import meta_of
@@ -142,6 +144,42 @@ def test_mount_and_upload_grant_no_more_than_the_store(base, mount_on):
         (mount.path / name).rename(mount.path / f"{name}.old")
     mount.cli("wait", str(mount.path))
     assert [name for name in files if facts(store / f"{name}.old") != before[name]] == []
+
+
+@pytest.mark.long
+def test_file_that_is_overwritten_and_rotated_keeps_its_rights(base, mount_on):
+    rng, store = random.Random(SEED), base / "store"
+    store.mkdir()
+    files = [name for name in make_tree(rng, store, 40) if "/" in name]
+    mount, before = mount_on(store), {name: facts(store / name) for name in files}
+    for name in files:
+        (mount.path / name).write_bytes(b"new")
+        (mount.path / name).rename(mount.path / f"{name}.old")
+        if rng.random() < 0.5:
+            (mount.path / name).write_bytes(b"next")
+    mount.cli("wait", str(mount.path))
+    assert {name: facts(store / f"{name}.old") for name in files} == before
+
+
+@pytest.mark.parametrize("fate", ["stays", "removed", "replaced"])
+def test_interrupted_upload_of_a_renamed_file_widens_nothing(tmp_path, fate):
+    store, meta = DirectoryStore(str(tmp_path)), meta_of(stat.S_IFREG | 0o640, 0, 0)
+    store.put(OWNER_KEY, b"", {})
+    etag = store.put("last", b"old", meta)
+    os.setxattr(tmp_path / "last", ACCESS_ACL, random_acl(random.Random(1), (4,)))
+    before = facts(tmp_path / "last")
+    changes = [
+        NameChange("first", meta=meta, data=b"1"),
+        NameChange("prev", meta=meta, data=b"new", predecessor=("last", etag)),
+    ]
+    write_record(store, f"{INTENTS}1.json", Intent.of((), changes, is_whole=True), 0o600)
+    store.put("first", b"1", meta)
+    if fate != "stays":
+        store.delete("last")
+    if fate == "replaced":
+        store.put("last", b"other", meta)
+    finish_intents(store, lambda: None)
+    assert facts(tmp_path / "prev") == (before if fate == "stays" else (0, 0, "0o100600", b""))
 
 
 def test_running_mount_follows_the_rights_in_its_store(base, mount_on):

@@ -21,6 +21,7 @@ from fs.storage.base import (
     OWNER_KEY,
     SPARE,
     BodyReader,
+    KeyTaken,
     Meta,
     ObjectInfo,
     ObjectMissing,
@@ -51,19 +52,30 @@ from fs.storage.directory.tree import (
 )
 from fs.storage.local_ids import is_real_root, local_gid
 from fs.storage.object_metadata import ALL_READERS, ObjectMeta, is_symlink, parse_metadata
-from fs.syscalls import copy_file_range, memfd_create
+from fs.syscalls import copy_file_range, exchange_names, memfd_create
 
 COPY_BYTES = 64 << 20
 PUBLISH_ATTEMPTS = 10
 LOCK_WAIT_S, LOCK_POLL_S = 5.0, 0.01
 NEW_FILE = os.O_RDWR | os.O_CREAT | os.O_EXCL
+_NO_EXCHANGE = errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EPERM
 _NO_PREDECESSOR = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EACCES, errno.EPERM
 
 
 class AtomicFiles:
-    """The files of *tree*. All methods raise OSError and StoreRefused."""
+    """The files of *tree*. All methods raise OSError and StoreRefused.
 
-    def __init__(self, tree: Tree, attributes: AttributeTable, directories: Directories) -> None:
+    *is_updated*: whether other programs may rely on a lock for a key (fs.storage.directory.updated_files).
+    """
+
+    def __init__(
+        self,
+        tree: Tree,
+        attributes: AttributeTable,
+        directories: Directories,
+        is_updated: Callable[[str], object],
+    ) -> None:
+        self._is_updated = is_updated
         self._tree = tree
         self._attributes = attributes
         self._directories = directories
@@ -250,7 +262,9 @@ class AtomicFiles:
                             self._directories.make_way(path, key)
                         if key.startswith(SPARE):
                             self._close_like(source, os.path.dirname(path))
-                        if STAGING not in key or not _link(temporary, path):
+                        if expect is not None and self._is_updated(key):
+                            self._replace_only(temporary, path, key, expect)
+                        elif STAGING not in key or not _link(temporary, path):
                             os.replace(temporary, path)
                 except FileNotFoundError:  # another node has removed the empty parent directory
                     if attempts_left:
@@ -261,6 +275,41 @@ class AtomicFiles:
                 if before is not None:
                     self._attributes.forget(key, *{version_of(before)} - {version})
                 return
+
+    def _replace_only(self, temporary: bytes, path: bytes, key: str, expect: str) -> None:
+        """Like os.replace, but raises KeyTaken if another program has just renamed its file into place.
+
+        That needs hard links, and for an existing file an exchange of names, which NFS and Lustre lack.
+        """
+        # after a crash, the temporary name must not have the old file
+        second = temporary + secrets.token_hex(4).encode() if expect else path
+        try:
+            os.link(temporary, second, follow_symlinks=False)
+            if expect:
+                try:
+                    self._exchange(second, path, key, expect)
+                finally:
+                    os.unlink(second)
+        except OSError as error:
+            if error.errno == errno.EEXIST or (expect and error.errno == errno.ENOENT):
+                raise KeyTaken("another program has just changed the file") from None
+            if error.errno not in _NO_EXCHANGE:
+                raise
+            self._directories.require(key, expect)
+            os.replace(temporary, path)
+
+    def _exchange(self, new: bytes, path: bytes, key: str, expect: str) -> None:
+        placed = os.lstat(new).st_ino
+        exchange_names(new, path)
+        if (displaced := self._attributes.describe(new, key)) and displaced.etag == expect:
+            return
+        while True:  # the other program's latest file returns, also if it renames a further one
+            returning = os.lstat(new).st_ino
+            exchange_names(new, path)
+            if os.lstat(new).st_ino == placed:
+                break
+            placed = returning
+        raise KeyTaken("another program has just replaced the file")
 
     def _ask_server_for(self, key: str) -> None:
         """Ends the caching of a name. NFS can show its old file, or none, long after another node has saved it."""

@@ -80,7 +80,8 @@ class DirectoryStore:
         self._tree = tree = Tree(self._root)
         self._attributes = attributes = AttributeTable(tree, use_xattrs=use_xattrs)
         self._directories = Directories(tree, attributes)
-        self._files = AtomicFiles(tree, attributes, self._directories)
+        self.updates = UpdatedFiles(tree)
+        self._files = AtomicFiles(tree, attributes, self._directories, self.updates.find)
         self._renames = Renames(tree, attributes, self._directories)
         self._uploads = MultipartFiles(tree, self._directories)
         self._outside = OutsideChanges(tree, attributes)
@@ -88,7 +89,6 @@ class DirectoryStore:
         self._syncs = SharedSyncs()
         self._listing = DirectoryListing(tree, attributes)
         self.earlier = attributes.earlier
-        self.updates = UpdatedFiles(tree)
         self.limits = Limits(
             min_part_bytes=1,
             max_parts=10_000,

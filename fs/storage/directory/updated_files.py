@@ -71,10 +71,14 @@ class UpdatedFile:
 
 
 class UpdatedFiles:
-    """The files in *tree* that a job updates. A file that cannot be read gives no evidence."""
+    """The files in *tree* that a job updates. A file that cannot be read gives no evidence.
+
+    `unread`: by key, the mtime of a version that the job replaces after reading an earlier one.
+    """
 
     def __init__(self, tree: Tree) -> None:
         self.crossed = CrossedUpdates(tree, self.fork)
+        self.unread: dict[str, int] = {}
         self._tree = tree
         self._files: OrderedDict[str, UpdatedFile] = OrderedDict()
 
@@ -88,6 +92,11 @@ class UpdatedFiles:
         self._files.move_to_end(key)
         if len(self._files) > MAX_FILES:
             self._files.popitem(last=False)
+
+    def note_unread(self, key: str, mtime_ns: int) -> None:
+        self.unread[key] = mtime_ns
+        if len(self.unread) > MAX_FILES:
+            self.unread.pop(next(iter(self.unread)), None)
 
     def find(self, key: str) -> UpdatedFile | None:
         """Returns the file with this key, or the one whose sidecar or lock it is."""

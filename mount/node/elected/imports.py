@@ -54,6 +54,8 @@ async def compare(node: Node, request: CompareRequest, job: Job) -> ImportAnswer
     if isinstance(watch := node.store_watch, CoveredWatch):
         if request.updated and (updates := updates_of(node.store)):
             updates.note(request.updated, request.base, is_certain=request.is_certain)
+        if request.unread and (updates := updates_of(node.store)):
+            updates.note_unread(*request.unread)
         if request.is_awaited:
             for path in request.keys:
                 await watch.compare(path)

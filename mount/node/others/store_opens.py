@@ -271,7 +271,7 @@ class StoreOpens:
 
     async def before_any_open(self, ino: int, flags: int) -> None:
         """Like `before_change`, for a file that the job reads in order to update it."""
-        self.updates.before_open(ino, flags)
+        await self.updates.before_open(ino, flags)
         is_read = flags & os.O_ACCMODE == os.O_RDONLY
         if is_read and self.updates.is_updated(ino) and (attr := self._core.index.attr(ino)):
             await self.before_change(attr, is_read=True)

@@ -3,7 +3,8 @@
 The worker sees neither the locks of a single mount, nor whether a file serves as one. So it goes by these signs:
 - A file that is opened for reading and writing, and keeps its contents, is a database.
 - A file that is read, appended to and synced is a journal.
-- A file that is overwritten or replaced right after a read may be a counter or a list of results.
+- A file that is overwritten or replaced right after a read may be a counter or a list of results. Long after a
+  read, a newer version of another program that the job has not read is kept.
 """
 
 import contextlib
@@ -16,6 +17,7 @@ import trio
 from fs.checkpoints.kinds import POINTER, WEIGHTS, kind_of
 from fs.storage.directory.crossed_updates import HEAD_BYTES, TRANSACTION_S
 from fs.storage.directory.updated_files import MAX_FILES, fingerprint
+from fs.types import Attr
 from mount.node.commands.job import outcome_of
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
@@ -30,6 +32,7 @@ _KIND = os.O_ACCMODE | os.O_TRUNC | os.O_APPEND | os.O_EXCL
 class _Read(NamedTuple):
     at_s: float
     size: int
+    version: tuple[int, int] | None
     is_rewritten: bool = False
 
 
@@ -61,13 +64,26 @@ class StoreUpdates:
         """Returns whether the job overwrites a file with contents that may build on its last read."""
         return self._was_just_read(key) and self._reads[key].is_rewritten
 
-    def before_open(self, ino: int, flags: int) -> None:
+    async def before_open(self, ino: int, flags: int) -> None:
         if flags & _KIND == os.O_RDWR:
             keys = self._core.paths.current_keys(ino)
             self.databases.extend({*keys}.difference(self.databases))
+            for key in self._reads.keys() & keys:  # it can read the newest version
+                self._reads[key] = self._reads[key]._replace(version=None)
         elif flags & os.O_ACCMODE != os.O_RDONLY and not flags & os.O_APPEND:
             for key in filter(self._may_build_on_read, self._core.paths.current_keys(ino)):
                 self._reads[key] = self._reads[key]._replace(is_rewritten=True)
+            for key in self._core.paths.current_keys(ino):
+                await self._tell_if_unread(key, self._core.index.attr(ino))
+
+    async def _tell_if_unread(self, key: str, now: Attr | None) -> None:
+        """Precedes the replacement of a file. The publisher knows whether its version is another program's."""
+        read = self._reads.get(key)
+        if read is None or read.version is None or now is None:
+            return
+        self._reads[key] = read._replace(version=None)
+        if read.version != (now.ino, now.version) and kind_of(key) not in (WEIGHTS, POINTER):
+            await self._send(CompareRequest([], unread=(key, now.mtime_ns)))
 
     def _may_build_on_read(self, key: str) -> bool:
         # a job resumes, and saves at once
@@ -96,8 +112,10 @@ class StoreUpdates:
                 await self._tell(key, is_certain=True)
 
     async def before_replace(self, parent: int, name: bytes) -> None:
-        if (key := self._core.paths.key(parent, name)) and self._may_build_on_read(key):
-            await self._tell(key, is_certain=False)
+        if key := self._core.paths.key(parent, name):
+            if self._may_build_on_read(key):
+                await self._tell(key, is_certain=False)
+            await self._tell_if_unread(key, self._core.index.child(parent, name))
 
     def _size_of(self, ino: int) -> int:
         core = self._core
@@ -107,7 +125,8 @@ class StoreUpdates:
 
     def _note_read(self, key: str, ino: int) -> None:
         self._reads.pop(key, None)
-        self._reads[key] = _Read(trio.current_time(), self._size_of(ino))
+        version = (ino, attr.version) if (attr := self._core.index.attr(ino)) else None
+        self._reads[key] = _Read(trio.current_time(), self._size_of(ino), version)
         if len(self._reads) > MAX_FILES:
             self._reads.popitem(last=False)
 
@@ -133,6 +152,8 @@ class StoreUpdates:
         self._told[key] = _Announced(now_s, is_certain)
         if len(self._told) > MAX_FILES:
             self._told.popitem(last=False)
-        request = CompareRequest([], updated=key, is_certain=is_certain, base=base)
+        await self._send(CompareRequest([], updated=key, is_certain=is_certain, base=base))
+
+    async def _send(self, request: CompareRequest) -> None:
         with trio.move_on_after(TELL_S):
             await outcome_of(self._coordinator.ask(request, TELL_S, user=MOUNT_OWNER))

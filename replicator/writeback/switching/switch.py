@@ -59,6 +59,7 @@ from replicator.writeback.switching.moves import JobRenames, MovePlanner, moved_
 from replicator.writeback.switching.objects import ObjectChanges
 from replicator.writeback.switching.spare_copies import SpareCopies
 from replicator.writeback.switching.switch_order import SwitchStep, order_steps, shards_of
+from replicator.writeback.transfer.lost_updates import replaces_unread
 from replicator.writeback.transfer.object_writer import PERMISSION_POLL_S, MovedObject, ObjectWriter
 from replicator.writeback.transfer.remains import Remains
 
@@ -214,6 +215,8 @@ class Switch:
         updates = updates_of(self.transfer.store)
         if updates and (file := updates.find(key)) and (file.is_certain or updates.fork_of(key)):
             return False  # its upload looks for the commits of other jobs
+        if replaces_unread(updates, self._objects.get(key)):
+            return False  # its upload keeps the version of another program
         return key not in self.unmovable and not self._objects.is_unsure(key)
 
     async def ino_of(self, key: str) -> int:

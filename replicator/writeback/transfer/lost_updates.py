@@ -36,6 +36,13 @@ def recorded_parts(objects: ObjectTable, key: str) -> dict[str, StoredObject]:
     return {row.key: row for row in rows if row and row.etag}
 
 
+def replaces_unread(updates: UpdatedFiles | None, old: StoredObject | None) -> bool:
+    """Returns whether another program's version has come between the job's read and its write."""
+    return bool(
+        updates and old and is_plain(old.etag) and updates.unread.get(old.key) == old.mtime_ns
+    )
+
+
 class UpdateCheck:
     """Compares the parts of *file* with their *records*. All methods block, and raise StoreError."""
 

@@ -55,7 +55,7 @@ from replicator.writeback.transfer.collisions import (
     PROTECTED,
     Collision,
 )
-from replicator.writeback.transfer.lost_updates import UpdateCheck, recorded_parts
+from replicator.writeback.transfer.lost_updates import UpdateCheck, recorded_parts, replaces_unread
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -203,6 +203,9 @@ class GuardedChange:
         # a user's mount shows all files as that user's, so the kernel has allowed the change
         if directory and self._is_in_place and directory.is_protected(self._key):
             self._report(OF_COLLEAGUE, directory.keep_beside(self._key))
+        elif directory and self._is_saved and replaces_unread(updates_of(store), self._old):
+            if (info := head_or_none(store, self._key)) and info.etag == self._expect:
+                self._report(OVERWRITTEN, directory.keep_beside(self._key))
         if directory:
             old = self._old
             rights = rights_as_metadata(old.mode, old.uid, old.gid) if old else {}

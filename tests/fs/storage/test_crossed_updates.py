@@ -1,8 +1,12 @@
 """Two mounts store one database at the same moment. The commits that lose the name are kept and reported."""
 
+import errno
+import os
+
 import pytest
 
-from fs.storage.directory import crossed_updates
+from fs.storage.base import ABSENT, KeyTaken
+from fs.storage.directory import atomic_files, crossed_updates
 from fs.storage.directory.store import DirectoryStore
 
 
@@ -31,3 +35,62 @@ def test_an_upload_that_another_replaces_is_reported(tmp_path, monkeypatch, riva
     assert bool(store.updates.fork_of("study")) == (rival == "at once")
     kept = [path.read_bytes() for path in tmp_path.glob(".study.conflict-*")]
     assert kept == ([b"a" * size] if rival != "none" else [])
+
+
+def rename_into_place(path, text):
+    path.with_name("new").write_bytes(text)
+    path.with_name("new").rename(path)
+
+
+def upload(store, size, expect):
+    if size < 100:
+        return store.put("count", b"j" * size, {}, expect)
+    upload_id = store.start("count", {}, size)
+    part = store.put_part("count", upload_id, 1, b"j" * size)
+    return store.complete("count", upload_id, [(1, part)], expect)
+
+
+def cannot_exchange(*_):
+    raise OSError(errno.EINVAL, "like NFS")
+
+
+@pytest.mark.parametrize("size", [10, 1000])
+@pytest.mark.parametrize(
+    ("exists", "renames", "exchanges"),
+    [
+        *((exists, renames, True) for exists in (False, True) for renames in (0, 1)),
+        (True, 2, True),
+        (True, 0, False),
+        (False, 1, False),
+        pytest.param(True, 1, False, marks=pytest.mark.xfail(strict=True, reason="NFS, Lustre")),
+    ],
+)
+def test_upload_replaces_no_file_that_comes_after_its_last_check(
+    tmp_path, monkeypatch, size, exists, renames, exchanges
+):
+    store, path = DirectoryStore(str(tmp_path)), tmp_path / "count"
+    expect = store.put("count", b"first", {}) if exists else ABSENT
+    store.updates.note("count", None, is_certain=False)
+    texts = [b"other %d" % number for number in range(renames)]
+
+    def after_rival(call):
+        def late(source, target, **options):
+            if texts and target.endswith(b"/count"):
+                rename_into_place(path, texts.pop())
+            call(source, target, **options)
+
+        return late
+
+    exchange = after_rival(atomic_files.exchange_names) if exchanges else cannot_exchange
+    monkeypatch.setattr(atomic_files, "exchange_names", exchange)
+    for name in ("link", "replace"):
+        monkeypatch.setattr(os, name, after_rival(getattr(os, name)))
+    if renames:
+        with pytest.raises(KeyTaken):
+            upload(store, size, expect)
+    else:
+        assert upload(store, size, expect) == store.head("count").etag
+    assert path.read_bytes() == (b"other 0" if renames else b"j" * size)
+    assert path.stat().st_nlink == 1
+    left = [one.read_bytes() for one in tmp_path.glob(".ckptfs-tier/**/data*")]
+    assert left == [b"j" * size] * (renames > 0 and size > 100)

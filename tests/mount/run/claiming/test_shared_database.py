@@ -3,6 +3,7 @@
 import fcntl
 import os
 import sqlite3
+import subprocess
 import sys
 from contextlib import closing
 
@@ -252,3 +253,45 @@ for name in {names}:
         assert fork_of(path).name in output
     assert bare(site.store, "cat open .open.conflict-*") == "job\nfirst\nfirst\nother\n"
     assert "conflict: extended" not in output and "conflict: alone" not in output
+
+
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, pytest.mark.services])])
+def test_version_that_arrives_between_a_read_and_a_write_is_kept(site, nodes):
+    names = "rewritten renamed read-again never-read unchanged own"
+    bare(site.store, f"echo first | tee {names}")
+    script = """cat rewritten renamed read-again unchanged own; echo second >> own; echo ready; await go
+        until [ "$(stat -c %s re* never-read | uniq)" = 12 ]; do sleep 0.05; done
+        cat read-again; echo job | tee rewritten read-again never-read unchanged own > new; mv new renamed"""
+    tasks = start_on(site, nodes, script)
+    bare(site.store, "echo other | tee -a re* never-read")
+    site.flag("go")
+    for task in tasks:
+        task.wait()
+    kept = {path.name.split(".")[1]: path for path in site.store.glob(".*.conflict-*")}
+    assert sorted(kept) == ["renamed", "rewritten"]
+    for path in kept.values():
+        assert path.read_text() == "first\nother\n"
+        assert path.name in "".join(task.output for task in tasks)
+    assert bare(site.store, f"cat {names}") == "job\n" * 6
+
+
+@long
+@pytest.mark.parametrize(
+    "where", ["bare", pytest.param("mount", marks=pytest.mark.xfail(strict=True, reason="no sign"))]
+)
+def test_slow_update_under_a_lock_of_another_name_undoes_none_of_the_job(site, where):
+    bare(site.store, "echo first > count; touch mutex")
+    update = "flock mutex sh -c 'old=$(cat count); echo $old job > count'"
+    with open(site.store / "mutex") as lock:
+        if where == "mount":
+            (task,) = start_on(site, "a", f"echo ready; await go; {update}")
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        old = (site.store / "count").read_text()
+        if where == "mount":
+            site.flag("go")
+            task.wait()  # it outlasts the watch of its upload
+        else:
+            task = subprocess.Popen(["sh", "-c", update], cwd=site.store)
+        (site.store / "count").write_text(f"{old} other")
+    task.wait()
+    assert any("job" in path.read_text() for path in site.store.glob("*count*"))
