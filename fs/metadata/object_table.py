@@ -21,11 +21,11 @@ from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.metadata.database import Index
 from fs.storage.base import ListedObject
 from fs.storage.checksums import Digests
-from fs.types import Attr
+from fs.types import Attr, InodeNumber
 
 UNKNOWN_MTIME_NS = -1
 MAX_OTHER_DIGESTS = 4096
-REPLACED_NOTE, UNCHECKED_NOTE = "replaced/", "unchecked"
+REPLACED_NOTE, UNCHECKED_NOTE, FORMER_NOTE = "replaced/", "unchecked", "former/"
 
 
 class StoredObject(NamedTuple):
@@ -257,6 +257,16 @@ class ObjectTable:
     def forget_replaced(self, key: str) -> None:
         """Records that a key has an object of this mount again."""
         self._db.execute("DELETE FROM note WHERE key=?", (REPLACED_NOTE + key,))
+
+    def set_former_mode(self, number: InodeNumber, mode: int) -> None:
+        """Records the most that a file may grant in any group, when it loses its last object; 0 once it has another."""
+        if mode:
+            self._index.set_note(f"{FORMER_NOTE}{number}", b"%d" % mode)
+        else:
+            self._db.execute("DELETE FROM note WHERE key=?", (f"{FORMER_NOTE}{number}",))
+
+    def former_mode(self, number: InodeNumber) -> int:
+        return int(self._index.note(f"{FORMER_NOTE}{number}") or 0)
 
     def mark_unchecked(self) -> None:
         """Records that the existing files may have got their names without asking the store."""

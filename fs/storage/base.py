@@ -366,16 +366,17 @@ class Lender(Protocol):
         ...
 
 
-class Predecessor(NamedTuple):
+class EarlierObject(NamedTuple):
     """An earlier version of a file, under another key. *rights*: those that the mount knew for it.
 
-    *file*: the object, if it has lost that key.
+    *file*: the object, if it has lost that key. *widest*: limits the mode of its successor if it is gone.
     """
 
     key: str
     etag: str
     rights: dict[str, str]
     file: OpenFile | None = None
+    widest: int = 0o700
 
 
 class EarlierRights:
@@ -386,11 +387,11 @@ class EarlierRights:
     def __init__(self) -> None:
         self._notes: OrderedDict[str, tuple[dict[str, str], bool]] = OrderedDict()
         self._lock = threading.Lock()
-        self.predecessors: dict[str, Predecessor] = {}
+        self.predecessors: dict[str, EarlierObject] = {}
 
     @contextlib.contextmanager
-    def inheriting(self, key: str, predecessor: Predecessor) -> Iterator[None]:
-        """Surrounds the upload of a file that gets the rights of its predecessor, or is private if that is gone."""
+    def inheriting(self, key: str, predecessor: EarlierObject) -> Iterator[None]:
+        """Surrounds the upload of a file that gets the rights of its predecessor."""
         self.predecessors[key] = predecessor
         try:
             yield

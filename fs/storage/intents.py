@@ -23,13 +23,13 @@ from fs.storage.base import (
     MANIFESTS,
     OWNER_KEY,
     SPARE,
+    EarlierObject,
     KeyTaken,
     Move,
     ObjectInfo,
     ObjectMissing,
     ObjectStore,
     PlainDirectory,
-    Predecessor,
     StoreError,
     StoreRefused,
     UploadMissing,
@@ -244,7 +244,9 @@ class _Finisher:
     def _inheriting(self, change: NameChange) -> contextlib.AbstractContextManager[None]:
         if self._directory is None or change.predecessor is None:
             return contextlib.nullcontext()
-        return self._directory.earlier.inheriting(change.key, Predecessor(*change.predecessor, {}))
+        return self._directory.earlier.inheriting(
+            change.key, EarlierObject(*change.predecessor, {})
+        )
 
     def _head(self, key: str | None) -> ObjectInfo | None:
         self._on_progress()

@@ -321,7 +321,7 @@ def main() -> None:
         and arguments.get("covers_store")
         and core.settings.store_directory
     ):
-        ops.turn = pauses = Pauses(
+        ops.gate = pauses = Pauses(
             DirectoryBoard(Path(core.settings.store_directory, HIDDEN)),
             Path(arguments["run_dir"]),
             resources.claim.ownership,

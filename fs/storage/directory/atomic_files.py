@@ -21,11 +21,11 @@ from fs.storage.base import (
     OWNER_KEY,
     SPARE,
     BodyReader,
+    EarlierObject,
     KeyTaken,
     Meta,
     ObjectInfo,
     ObjectMissing,
-    Predecessor,
     StoreError,
     TransferDamaged,
 )
@@ -158,7 +158,7 @@ class AtomicFiles:
             elif (predecessor := self._attributes.earlier.predecessors.get(key)) is not None:
                 if (found := self._open_predecessor(predecessor, stack)) is None:
                     permissions.set_owner(fd, wanted)
-                    permissions.set_mode(fd, (wanted.mode or 0o600) & stat.S_IRWXU)
+                    permissions.set_mode(fd, (wanted.mode or 0o600) & predecessor.widest)
                     return True
                 old = found
             else:
@@ -177,9 +177,11 @@ class AtomicFiles:
             permissions.set_like_old(fd, old, wanted, known, is_copy=original is not None)
             return True
 
-    def _open_predecessor(self, wanted: Predecessor, stack: contextlib.ExitStack) -> int | None:
+    def _open_predecessor(self, wanted: EarlierObject, stack: contextlib.ExitStack) -> int | None:
         if wanted.file is not None:
             fd, info = wanted.file.fd, wanted.file.info
+        elif not wanted.key:
+            return None
         else:
             try:
                 fd, info = stack.enter_context(self.opened(wanted.key))

@@ -52,7 +52,7 @@ class _Start(msgspec.Struct):
 
 
 class Pauses:
-    """Implements fs.fuse.operations.Turn for the starts on *board*. *is_fresh*: no earlier worker can have paused."""
+    """Implements fs.fuse.operations.ClaimGate for the starts on *board*. *is_fresh*: this is the first worker."""
 
     def __init__(
         self,

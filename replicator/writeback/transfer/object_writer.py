@@ -634,8 +634,8 @@ class ObjectWriter:
         """
         transfer = self._transfer
         before = transfer.objects.get(key)
-        self.predecessors.after_change(found)
         with transfer.index.transaction():
+            self.predecessors.after_change(found)
             if found is None:
                 transfer.objects.drop(key)
                 self._differences.recheck_above(key)

@@ -2,22 +2,31 @@
 
 The mount has no ACLs, and without root it knows only one group. So they pass from file to file in a directory store.
 
-Invariant: an object that leaves before its file is stored under another name stays open until then.
+Invariant: an object that leaves before its file is stored under another name stays open until then. For the next
+worker it is gone, so the file keeps only the rights that all users had.
 """
 
 import contextlib
 import itertools
+import os
 import stat
 from collections.abc import Callable
 from functools import partial
 
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ObjectMissing, OpenFile, Predecessor, StoreRefused, as_directory
-from fs.storage.object_metadata import rights_as_metadata
+from fs.storage.base import (
+    ABSENT,
+    EarlierObject,
+    ObjectMissing,
+    StoreRefused,
+    as_directory,
+)
+from fs.storage.directory.permissions import mode_for_any_group
+from fs.storage.object_metadata import is_symlink, rights_as_metadata
 from fs.types import InodeNumber
 from replicator.writeback.context import TransferContext
 
-MAX_OPEN = 256  # further files become private
+MAX_OPEN = 256  # further files keep only the rights that all users had
 
 
 class Predecessors:
@@ -26,7 +35,7 @@ class Predecessors:
     def __init__(self, transfer: TransferContext) -> None:
         self._transfer = transfer
         self._directory = as_directory(transfer.store)
-        self._left: dict[InodeNumber, Predecessor] = {}
+        self._left: dict[InodeNumber, EarlierObject] = {}
 
     def _rows(self, number: InodeNumber) -> list[StoredObject]:
         node_ids = self._transfer.index.node_ids
@@ -46,31 +55,41 @@ class Predecessors:
         if (wanted and objects.are_of_one_file(row, wanted)) or not self._has_name(number):
             return
         if self._rows(number) == [row]:
-            file = await self._transfer.caller.attempt(key, "reading", partial(self._open, key))
-            self._left[number] = _predecessor(row)._replace(file=file)
+            left = await self._transfer.caller.attempt(key, "reading", partial(self._open, row))
+            self._left[number] = left
+            with self._transfer.index.transaction():
+                objects.set_former_mode(number, left.widest)
 
-    def _open(self, key: str) -> OpenFile | None:
-        with contextlib.suppress(ObjectMissing, StoreRefused):
-            if self._directory is not None and len(self._left) < MAX_OPEN:
-                return self._directory.open_object(key)
-        return None
+    def _open(self, row: StoredObject) -> EarlierObject:
+        assert self._directory is not None
+        with contextlib.suppress(ObjectMissing, StoreRefused, OSError):
+            file = self._directory.open_object(row.key)
+            if not is_symlink(file.info.meta):
+                widest = mode_for_any_group(file.fd, os.fstat(file.fd).st_mode) | stat.S_IRWXU
+                kept = file if len(self._left) < MAX_OPEN else None
+                return _predecessor(row)._replace(key="", file=kept, widest=widest)
+        return _predecessor(row)
 
     def after_change(self, now: StoredObject | None) -> None:
-        """Closes the file that *now* has followed, and some whose successors the job has deleted."""
+        """Closes the file that *now* has followed, and some of deleted successors. Call it in a transaction."""
+        ended = [one for one in itertools.islice(self._left, MAX_OPEN) if not self._has_name(one)]
         if self._left and now is not None:
-            self._left.pop(self._transfer.index.node_ids.ino(now.ino), None)
-        for number in list(itertools.islice(self._left, MAX_OPEN)):
-            if not self._has_name(number):
-                del self._left[number]
+            ended.append(self._transfer.index.node_ids.ino(now.ino))
+        for number in ended:
+            if self._left.pop(number, None):
+                self._transfer.objects.set_former_mode(number, 0)
 
-    def find(self, key: str, ino: int) -> Predecessor | None:
+    def find(self, key: str, ino: int) -> EarlierObject | None:
         """Returns None for a new file, and for one that has an object under this key."""
         if self._directory is None:
             return None
         rows = self._rows(number := self._transfer.index.node_ids.ino(ino))
         if any(row.key == key or not stat.S_ISREG(row.mode) for row in rows):
             return None
-        return self._left.get(number) or next(map(_predecessor, rows), None)
+        if found := self._left.get(number) or next(map(_predecessor, rows), None):
+            return found
+        widest = self._transfer.objects.former_mode(number)
+        return EarlierObject("", ABSENT, {}, widest=widest) if widest else None
 
     def sender(self, key: str, ino: int, send: Callable[[], str]) -> Callable[[], str]:
         """Returns *send*, which stores a version of a file under a key, with the rights of its predecessor."""
@@ -79,5 +98,5 @@ class Predecessors:
         return self._directory.earlier.inheriting(key, found)(send)
 
 
-def _predecessor(row: StoredObject) -> Predecessor:
-    return Predecessor(row.key, row.etag, rights_as_metadata(row.mode, row.uid, row.gid))
+def _predecessor(row: StoredObject) -> EarlierObject:
+    return EarlierObject(row.key, row.etag, rights_as_metadata(row.mode, row.uid, row.gid))

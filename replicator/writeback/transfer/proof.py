@@ -204,7 +204,8 @@ class GuardedChange:
         if directory and self._is_in_place and directory.is_protected(self._key):
             self._report(OF_COLLEAGUE, directory.keep_beside(self._key))
         elif directory and self._is_saved and replaces_unread(updates_of(store), self._old):
-            if (info := head_or_none(store, self._key)) and info.etag == self._expect:
+            info = head_or_none(store, self._key)
+            if info is not None and info.etag == self._expect:
                 self._report(OVERWRITTEN, directory.keep_beside(self._key))
         if directory:
             old = self._old
