@@ -167,6 +167,7 @@ def test_interrupted_upload_of_a_renamed_file_widens_nothing(tmp_path, fate):
     store.put(OWNER_KEY, b"", {})
     etag = store.put("last", b"old", meta)
     os.setxattr(tmp_path / "last", ACCESS_ACL, random_acl(random.Random(1), (4,)))
+    (tmp_path / "last").chmod(0o640)
     before = facts(tmp_path / "last")
     changes = [
         NameChange("first", meta=meta, data=b"1"),
@@ -303,7 +304,8 @@ RENAMES = (
 )
 
 
-@pytest.mark.parametrize("is_container", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("is_container", [False, True])
 def test_job_without_root_widens_no_file_that_it_renames(base, is_container):
     rng, site = random.Random(SEED), UserSite(base, "ext4")
     store, script, moved = site.shared / "store", [], {}

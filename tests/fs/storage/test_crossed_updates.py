@@ -75,7 +75,9 @@ def test_upload_replaces_no_file_that_comes_after_its_last_check(
 
     def after_rival(call):
         def late(source, target, **options):
-            if texts and target.endswith(b"/count"):
+            if (
+                texts and target.endswith(b"/count") and source != "/"
+            ):  # that one precedes the check
                 rename_into_place(path, texts.pop())
             call(source, target, **options)
 

@@ -255,7 +255,8 @@ for name in {names}:
     assert "conflict: extended" not in output and "conflict: alone" not in output
 
 
-@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, pytest.mark.services])])
+@long
+@on_nodes
 def test_version_that_arrives_between_a_read_and_a_write_is_kept(site, nodes):
     names = "rewritten renamed read-again never-read unchanged own"
     bare(site.store, f"echo first | tee {names}")
