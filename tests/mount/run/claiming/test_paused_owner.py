@@ -115,9 +115,9 @@ def wins_of(*tasks):
 def test_job_that_continues_wins_no_claim_of_its_successor(site, nodes, successor):
     bare(site.store, "mkdir -p deep/todo/task deep/done")
     claims = f"""cd deep; {CLAIM}
-        if ln -s me link; then echo won symlink; fi; if ln $SLURM_JOB_ID hard; then echo won link; fi
+        if ln -s me link; then echo won symlink; fi; if ln id-$SLURM_JOB_ID hard; then echo won link; fi
         if mv -T todo/task done/$SLURM_JOB_ID; then echo won rename; fi"""
-    begin = "touch deep/$SLURM_JOB_ID; ls -R"
+    begin = "touch deep/id-$SLURM_JOB_ID; ls -R"
     script = f"{begin}; {STORE}; echo ready; await go; {claims}; mkdir own-$SLURM_PROCID"
     first = srun(site, 1, nodes, script)
     wait_until(lambda: "running" in start_notes(site), "the note")
