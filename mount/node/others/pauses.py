@@ -136,5 +136,5 @@ class Pauses:
             # the mount follows the other job's changes only after some seconds
             request = CompareRequest([path], is_claim=True)
             answer = await self._coordinator.ask(request, math.inf, user=MOUNT_OWNER)
-            if answer is not None and answer.is_stored == is_new:
+            if answer is not None and (answer.is_added if is_new else answer.is_removed):
                 raise FsError(errno.EEXIST if is_new else errno.ENOENT)

@@ -122,6 +122,8 @@ def test_job_that_continues_wins_no_claim_of_its_successor(site, nodes, successo
     first = srun(site, 1, nodes, script)
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
+    time.sleep(GAP_S + 1)
+    take_for_silent(site)
     # its files stay in RAM until its end
     site.config.write_text(HOURLY)
     second = srun(site, 2, "c", f"trap '' TERM; {begin}; {claims}; echo ready; await end")[0]
@@ -132,7 +134,7 @@ def test_job_that_continues_wins_no_claim_of_its_successor(site, nodes, successo
     site.flag("go")
     resume(first)
     if successor == "running":
-        first[0].until_printed(WAITING)
+        wait_until(lambda: any(WAITING in task.output for task in first), "the wait")
     finish(site, *first)
     assert (wins_of(*first), len(wins_of(second))) == ([], 9)
     assert len([*site.store.glob("deep/own-*")]) == len(nodes)

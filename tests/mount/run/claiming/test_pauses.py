@@ -40,7 +40,7 @@ class Job:
         self.pauses = pauses.Pauses(self.board, path, self.ownership, paths, self, is_fresh=True)
 
     async def ask(self, request, retry_s, user):
-        return ImportAnswer(is_stored=request.keys[0] in self.stored or None)
+        return ImportAnswer(is_added=request.keys[0] in self.stored)
 
     async def beat(self, view, phase=Phase.RUNNING):
         name = f"{'bare' if phase is Phase.BARE else 'start'}.0.{view}"
