@@ -54,7 +54,7 @@ from replicator.writeback.rescue import Rescue
 
 log = logging.getLogger("ckptfs.bootstrap")
 
-_LOSS = "an earlier mount of this node has crashed, or has lost its store or its name"
+_LOSS = "an earlier mount of this node has crashed, or has lost the store or its name"
 _PLAN = "they are uploaded as soon as the store takes them"
 
 

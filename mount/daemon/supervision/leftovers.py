@@ -25,7 +25,7 @@ class LeftoverCare:
     def __init__(self, run_dir: Path, settings: dict[str, Any]) -> None:
         self._run_dir = run_dir
         self._settings = {key: settings[key] for key in ("name", "log_format", "log_level")}
-        self._has_store = bool(settings["durable"])
+        self._has_store = bool(settings.get("durable"))
         self._process: subprocess.Popen[bytes] | None = None
 
     def note_serving(self) -> None:
