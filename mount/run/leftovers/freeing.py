@@ -26,7 +26,7 @@ from mount.run.node.job_mark import JobMark, inode_of, own_node
 from mount.run.node.start_waits import patiently
 from mount.run.restart.surviving import retire_state
 from mount.system.run_dir import ASIDE, RunDir
-from mount.system.shared_state import OWNERS_FILE
+from mount.system.shared_state import EARLIER_STATE, OWNERS_FILE
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
 from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, folder_for
 
@@ -43,7 +43,7 @@ def warn(text: str) -> None:
 def set_aside(run: RunDir) -> RunDir:
     """Keeps the files of an unmounted job under another name, without its etcd."""
     aside = rename_aside(run)
-    for state in (places.state_directory(run), aside.path / places.EARLIER_STATE):
+    for state in (places.state_directory(run), aside.path / EARLIER_STATE):
         shutil.rmtree(state, ignore_errors=True)
     return aside
 

@@ -23,7 +23,7 @@ from mount.run.node.start_waits import FIRST_NOTICE_S, WaitNotice
 from mount.run.scheduler.step import UNKNOWN_LAUNCHER, JobStep
 from mount.system import namespaces
 from mount.system.run_dir import RunDir, base_dir
-from mount.system.shared_state import EARLIER_STATE as EARLIER_STATE
+from mount.system.shared_state import EARLIER_STATE
 
 LOCK_POLL_S = 0.1
 

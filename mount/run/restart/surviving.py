@@ -19,10 +19,10 @@ from fs.metadata.store_identity import arena_id
 from mount.daemon.bootstrap.raft_log import RaftLog
 from mount.daemon.bootstrap.roster import known_members
 from mount.daemon.bootstrap.state_dir import StateDir
-from mount.run.node.places import EARLIER_STATE, state_directory
+from mount.run.node.places import state_directory
 from mount.run.restart.offers import Ram, RamOffer
 from mount.system.run_dir import RunDir
-from mount.system.shared_state import OWNERS_FILE
+from mount.system.shared_state import EARLIER_STATE, OWNERS_FILE
 from mount.system.small_files import replace_text
 from replicator.cluster.cluster_state import ClusterState
 
