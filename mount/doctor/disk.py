@@ -9,7 +9,7 @@ from fs import presence
 from fs.errors import CkptfsError
 from mount.console.output import size_text
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
-from mount.system import disk_dir
+from mount.system import disk_dir, mounts
 
 _ADVICE = "choose a directory on a local disk with ext4 or XFS"
 _DRAWBACKS = {
@@ -37,7 +37,7 @@ def check_disk(directory: str) -> list[DoctorFinding]:
         return [
             warn("disk", found, "repair it, or choose another; without it, files must fit into RAM")
         ]
-    kind = disk_dir.filesystem_of(path)
+    kind = mounts.filesystem_of(path)
     found = f"{path}: {kind}, {size_text(free_bytes)} free"
     if kind in _DRAWBACKS:
         return [warn("disk", f"{found}; {_DRAWBACKS[kind]}", _ADVICE)]

@@ -32,6 +32,7 @@ from typing import BinaryIO
 from fs import presence
 from fs.errors import CkptfsError
 from fs.syscalls import libc
+from mount.system import mounts
 from mount.system.shared_state import AGENT_FILE, ASIDE, EARLIER_STATE, OWNERS_FILE, RESCUE_FILE
 
 VARIABLE = "CKPTFS_UNSAVED_DIR"
@@ -46,7 +47,8 @@ _SMALL_FILES = ("config.json", "mountpoint", "job", AGENT_FILE, OWNERS_FILE, RES
 def _own_top() -> Path:
     """Returns the directory that contains all copies of this user on this machine."""
     if configured := os.environ.get(VARIABLE):
-        return Path(os.path.realpath(configured))
+        top = Path(os.path.realpath(configured))
+        return top if mounts.is_local(mounts.filesystem_of(top)) else top / socket.gethostname()
     if os.getuid() == 0:
         return Path("/var/lib/ckptfs/.unsaved")
     # several nodes may share the home directory

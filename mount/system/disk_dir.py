@@ -31,7 +31,6 @@ LINK, OWNER = "arena/disk", "owner.json"
 _OURS = re.compile(r"ckptfs-[0-9a-f]{16}")
 _OVERFLOW = re.compile(r"overflow-[0-9a-f]{16}")  # fs.cache.local_disk.overflow uses the same link
 _FAILURES = (errno.EIO, errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EUCLEAN)
-_NOT_LOCAL = ("fuse", "nfs", "cifs", "smb", "lustre", "gpfs", "ceph", "beegfs", "wekafs", "9p")
 
 
 def claim(run_path: Path, directory: str) -> None:
@@ -76,8 +75,7 @@ def claim(run_path: Path, directory: str) -> None:
 def check(directory: str) -> None:
     """Raises CkptfsError if a directory cannot be the disk of any mount. Changes nothing. Raises OSError."""
     path = Path(os.path.realpath(directory))
-    kind = filesystem_of(path)
-    if kind.startswith(_NOT_LOCAL) and kind != "fuseblk":
+    if not mounts.is_local(kind := mounts.filesystem_of(path)):
         raise CkptfsError(f"disk {path}: {kind} is not a local disk; choose one with ext4 or XFS")
     for above in path.parents:
         if _OURS.fullmatch(above.name) or (above == path.parent and _is_claimed(above)):
@@ -106,12 +104,6 @@ def _is_claimed(directory: Path) -> bool:
         names = filter(_OURS.fullmatch, os.listdir(directory))
         return any(presence.exists(directory / name / OWNER) for name in names)
     return False
-
-
-def filesystem_of(path: Path) -> str:
-    """Returns the type of the filesystem that a real path is on, or would be."""
-    above = [each for each in mounts.mounts() if path.is_relative_to(each.target)]
-    return max(reversed(above), key=lambda each: len(each.target)).kind if above else ""
 
 
 def linked(run_path: Path) -> Path | None:

@@ -15,6 +15,7 @@ from fs.syscalls import libc
 MS_NOSUID, MS_NODEV, MS_NOATIME, MS_REMOUNT = 2, 4, 1024, 32
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
 MAX_LISTED = 8  # processes in a message
+_NOT_LOCAL = ("fuse", "nfs", "cifs", "smb", "lustre", "gpfs", "ceph", "beegfs", "wekafs", "9p")
 
 
 class MountEntry(NamedTuple):
@@ -46,6 +47,17 @@ def parse_mounts(text: str) -> list[MountEntry]:
 def mounts() -> list[MountEntry]:
     """Returns all mounts that this process sees."""
     return parse_mounts(read_table("/proc/self/mounts"))
+
+
+def filesystem_of(path: Path) -> str:
+    """Returns the type of the filesystem that a real path is on, or would be."""
+    above = [each for each in mounts() if path.is_relative_to(each.target)]
+    return max(reversed(above), key=lambda each: len(each.target)).kind if above else ""
+
+
+def is_local(kind: str) -> bool:
+    """Returns whether no other machine can have a filesystem of this type mounted."""
+    return kind == "fuseblk" or not kind.startswith(_NOT_LOCAL)
 
 
 def resolve_parents(path: str) -> str:

@@ -5,6 +5,7 @@ import os
 import random
 import shutil
 import signal
+import socket
 import stat
 import subprocess
 import time
@@ -306,6 +307,22 @@ def test_failed_write_keeps_the_last_copy(monkeypatch, tmp_path, local) -> None:
         os.utime(place.with_name(name), (time.time() - age_s,) * 2)
     disk_copy.erase_unfinished(run.path.parent)
     assert sorted(os.listdir(place.parent)) == ["a", "c+new"]
+
+
+@pytest.mark.parametrize(("kind", "is_shared"), [("nfs4", True), ("lustre", True), ("xfs", False)])
+def test_nodes_have_their_own_copies_on_a_shared_filesystem(monkeypatch, tmp_path, kind, is_shared):
+    """On a local disk, a machine finds its copy also under a new name."""
+    monkeypatch.setenv(disk_copy.VARIABLE, str(tmp_path / "unsaved"))
+    monkeypatch.setattr(mounts, "mounts", lambda: [mounts.MountEntry("server", "/", kind, "")])
+    monkeypatch.setattr(disk_copy, "_sync_filesystem", lambda _: None)
+    (run := RunDir("a", tmp_path / "ram")).make()
+    (index := run.path / disk_copy.INDEX).write_text("of n1")
+    monkeypatch.setattr(socket, "gethostname", lambda: "n1")
+    disk_copy.write(run.path, index, ())
+    (place,) = disk_copy.copies_in(run.path.parent)
+    monkeypatch.setattr(socket, "gethostname", lambda: "n2")
+    assert disk_copy.copies_in(run.path.parent) == ([] if is_shared else [place])
+    assert (disk_copy.place_of(run.path) != place) == is_shared
 
 
 def test_only_a_discard_erases_the_copy(start, local, tmp_path) -> None:
