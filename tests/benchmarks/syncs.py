@@ -6,6 +6,7 @@ Each version has a single mount and a cluster of two, both with a bucket. A save
 import contextlib
 import itertools
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -126,6 +127,9 @@ def main(as_json, files, rounds):
                         took_s = measure(home, number)
                         mount.cli("wait", str(home))
                         rows[f"{site}: {name}"][label] += [1e3 * took_s] * bool(number)
+                        if number == rounds:  # a full Ceph stops answering
+                            shutil.rmtree(home)
+                            mount.cli("wait", str(mount.path))
                     turns.reverse()
     print_rows([Row(name, "ms", False, dict(each)) for name, each in rows.items()], as_json)
 
