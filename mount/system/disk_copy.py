@@ -48,7 +48,8 @@ def _own_top() -> Path:
     """Returns the directory that contains all copies of this user on this machine."""
     if configured := os.environ.get(VARIABLE):
         top = Path(os.path.realpath(configured))
-        return top if mounts.is_local(mounts.filesystem_of(top)) else top / socket.gethostname()
+        is_local = mounts.is_local(mounts.filesystem_of(top))
+        return top if is_local else top / f"{socket.gethostname()}-{os.getuid()}"
     if os.getuid() == 0:
         return Path("/var/lib/ckptfs/.unsaved")
     # several nodes may share the home directory

@@ -323,6 +323,9 @@ def test_nodes_have_their_own_copies_on_a_shared_filesystem(monkeypatch, tmp_pat
     monkeypatch.setattr(socket, "gethostname", lambda: "n2")
     assert disk_copy.copies_in(run.path.parent) == ([] if is_shared else [place])
     assert (disk_copy.place_of(run.path) != place) == is_shared
+    own = disk_copy.place_of(run.path).parents[1]  # only its owner may enter it
+    monkeypatch.setattr(os, "getuid", lambda: 4711)
+    assert (disk_copy.place_of(run.path).parents[1] != own) == is_shared
 
 
 def test_only_a_discard_erases_the_copy(start, local, tmp_path) -> None:

@@ -5,7 +5,7 @@ The kernel grants the locks of a single mount, so they wait at the open of their
 
 Invariants:
 - The call itself looks at the clock, so it cannot pass before the pause is noticed.
-- Without a pause, no call waits for the store.
+- Calls wait for the store only after a pause, or after the replacement of a worker.
 """
 
 import contextlib
