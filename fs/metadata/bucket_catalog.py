@@ -21,7 +21,7 @@ import contextlib
 import logging
 import stat
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import trio
 
@@ -51,6 +51,7 @@ class BucketCatalog:
     """Reads the names and metadata for an operation from the object store. Then the local catalog executes it.
 
     *timeout_s*: how long one operation retries if the store does not answer.
+    *finish_upload*: see `BucketListing`.
     """
 
     is_shared = False
@@ -63,6 +64,7 @@ class BucketCatalog:
         store: ObjectStore,
         *,
         timeout_s: float = 60.0,
+        finish_upload: Callable[[], None] = lambda: None,
     ) -> None:
         self.cache_timeout_s = local.cache_timeout_s
         self._local = local
@@ -70,7 +72,7 @@ class BucketCatalog:
         self._store = store
         self._state = BucketState(index, objects, paths, store)
         client = RetryingClient(store, concurrency=CONCURRENCY, timeout_s=timeout_s)
-        self._listing = BucketListing(index, paths, store, self._state, client)
+        self._listing = BucketListing(index, paths, store, self._state, client, finish_upload)
         self._denied: set[int] = set()
         self._last_cookies: dict[int, int] = {}  # of the last entry looked up in each directory
         self._reading_ahead: set[int] = set()

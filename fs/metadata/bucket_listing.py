@@ -33,6 +33,7 @@ from fs.metadata.bucket_state import ROWS_AT_ONCE, BucketState
 from fs.metadata.catalog import Place
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys
+from fs.metadata.store_identity import UNFINISHED_NOTE
 from fs.storage.base import (
     ListedObject,
     ObjectInfo,
@@ -68,6 +69,7 @@ async def lists_top(store: ObjectStore) -> bool:
 class BucketListing:
     """Reads names and metadata from *store* into *state*.
 
+    *finish_upload*: precedes the first request of a mount that has begun during an outage of its store.
     Raises FsError EIO (AccessDenied if the store refuses), and ENOSPC if the database is full.
     """
 
@@ -78,12 +80,15 @@ class BucketListing:
         store: ObjectStore,
         state: BucketState,
         client: RetryingClient,
+        finish_upload: Callable[[], None],
     ) -> None:
         self._index = index
         self._paths = paths
         self._store = store
         self._state = state
         self._client = client
+        self._finish_upload = finish_upload
+        self._is_unfinished = bool(index.note(UNFINISHED_NOTE))
         self._flights = SingleFlight()
         self._absent: OrderedDict[Place, None] = OrderedDict()
         self._probes: Counter[int] = Counter()
@@ -141,6 +146,16 @@ class BucketListing:
         await for_each(calls, lambda call: call(), self._client.concurrency)
 
     async def _ask[T](self, action: str, key: str, call: Callable[[], T]) -> T:
+        while self._is_unfinished:
+            await self._flights.join(UNFINISHED_NOTE, self._finish)
+        return await self._ask_patiently(action, key, call)
+
+    async def _finish(self) -> None:
+        await self._ask_patiently("finishing the last upload to", "", self._finish_upload)
+        self._index.set_note(UNFINISHED_NOTE, b"")
+        self._is_unfinished = False
+
+    async def _ask_patiently[T](self, action: str, key: str, call: Callable[[], T]) -> T:
         while self._client.timeout_s == math.inf:
             with contextlib.suppress(FsError):  # logged
                 return await self._client.ask(action, key, call)

@@ -13,6 +13,7 @@ from fs.metadata.database import Index
 
 STORE_NOTE, UNTRACKED_NOTE, ARENA_NOTE = "tier", "untracked", "arena"
 READ_ONLY_NOTE, EARLIER_NOTE = "read-only", "earlier-ids"
+UNFINISHED_NOTE = "unfinished"  # if not empty, the upload of the last owner may be half done
 
 
 class WrongStore(CkptfsError):

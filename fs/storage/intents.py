@@ -26,6 +26,7 @@ from fs.storage.base import (
     EarlierObject,
     KeyTaken,
     Move,
+    ObjectChanged,
     ObjectInfo,
     ObjectMissing,
     ObjectStore,
@@ -34,6 +35,7 @@ from fs.storage.base import (
     StoreRefused,
     UploadMissing,
     as_directory,
+    is_silence,
 )
 from fs.storage.directory.directories import is_staged
 from fs.storage.directory.renames import Origins
@@ -126,9 +128,9 @@ def once(work: Callable[[], None]) -> None:
 def finish_intents(
     store: ObjectStore, on_progress: Callable[[], None], repeat: Repeat = once
 ) -> list[str]:
-    """Finishes the cuts of the previous owner, and returns warnings. Blocks.
+    """Finishes the cuts of the previous owner, and returns warnings. Blocks. Raises StoreError.
 
-    Where that fails, the manifests still name whole saves.
+    If the store has lost the contents of a cut, the manifests still name whole saves.
     """
     lost: set[str] = set()
 
@@ -153,8 +155,13 @@ def finish_intents(
             repeat(finish)
             break
         except StoreError as error:
-            if not attempts_left:
-                log.warning("cannot finish the interrupted uploads of the last mount: %s", error)
+            if attempts_left:
+                continue
+            text = f"cannot finish the interrupted upload of the last mount: {error}"
+            if not isinstance(error, ObjectMissing | UploadMissing | ObjectChanged):
+                # Otherwise a job would find half of a rename, or the files of two saves.
+                raise (StoreError if is_silence(error) else StoreRefused)(text) from None
+            log.warning("%s", text)
     return [
         f"the last upload was interrupted before {key} had its last bytes, so other outputs can be "
         "newer than this file; check that they fit together"

@@ -8,6 +8,7 @@ Invariants:
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -36,7 +37,7 @@ from mount.node.others.store_looks import StoreLooks
 from mount.node.others.store_opens import StoreOpens
 from mount.node.resources import Resources
 from mount.node.start_prefetch import StartPrefetch
-from mount.node.store import read_owner
+from mount.node.store import finish_late, read_owner
 from mount.node.sync_waits import SyncWaits
 from mount.node.uploads import Uploads
 from mount.protocol.errors import Unsupported
@@ -186,7 +187,8 @@ class Node:
             names = LocalCatalog(core.index, fault)
             return FollowingCatalog(names, *stored, on_removed, timeout_s=timeout_s)
         names = LocalCatalog(core.index, fault, uploads.notices)
-        bucket = BucketCatalog(names, *stored, timeout_s=timeout_s)
+        finish_upload = partial(finish_late, uploads.claim)
+        bucket = BucketCatalog(names, *stored, timeout_s=timeout_s, finish_upload=finish_upload)
         cycles.site.bind(LocalSite(uploads.schedule.book, core.own_files, bucket))
         return bucket
 

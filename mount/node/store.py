@@ -13,6 +13,7 @@ from fs.storage.base import (
     StoreError,
     StoreRefused,
 )
+from fs.storage.intents import finish_intents, read_intents
 from fs.storage.owner import OwnerUnknown, require_known_format
 from fs.storage.ownership import OwnedStore, Ownership
 from fs.storage.retry import until_answered
@@ -81,3 +82,14 @@ def repeat_as_owner(resources: Resources, ownership: Ownership, work: Callable[[
         work()
 
     resources.ask_store(claim_and_work)
+
+
+def finish_late(claim: StoreClaim) -> None:
+    """Finishes the last owner's upload in a store that has not answered at the start. Blocks. Raises StoreError."""
+    if not read_intents(claim.store):
+        return
+    try:
+        claim.ownership.require()
+    except StoreRefused as error:  # its owner finishes it, and the caller asks again
+        raise StoreError(str(error)) from None
+    claim.ownership.inherited += finish_intents(claim.store, lambda: None)

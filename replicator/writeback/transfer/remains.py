@@ -14,6 +14,7 @@ from functools import partial
 
 import trio
 
+from fs.metadata.store_identity import UNFINISHED_NOTE
 from fs.storage.base import (
     MANIFESTS,
     SPARE,
@@ -49,6 +50,11 @@ class Remains:
         self._backoff = Backoff()
         self._due_s = 0.0
 
+    def _require_finished(self) -> None:
+        """Raises StoreError while the remains may be the contents of the last owner's cut."""
+        if self._transfer.index.note(UNFINISHED_NOTE):
+            raise StoreError("the last upload of the previous mount is not finished yet")
+
     async def remove_parts(self) -> None:
         directory, known = (
             as_directory(self._transfer.store),
@@ -56,6 +62,7 @@ class Remains:
         )
         try:
             if directory is not None:
+                self._require_finished()
                 await run_in_thread(directory.abort_others, "", known, abandon_on_cancel=True)
         except StoreError as error:
             log.info("cannot remove the unfinished uploads of earlier mounts: %s", error)
@@ -95,6 +102,7 @@ class Remains:
             await run_in_thread(store.abort, listed[upload_id], upload_id, abandon_on_cancel=True)
 
         if listed and is_new_owner and not has_company(store):
+            self._require_finished()
             if isinstance(store, OwnedStore):
                 store.ownership.require()
             strays = sorted(listed.keys() - transfer.multipart_table.upload_ids())
@@ -111,6 +119,7 @@ class Remains:
             return
         store, self.has_intents = self._transfer.store, False
         try:
+            self._require_finished()
             for key, intent in (
                 await run_in_thread(read_intents, store, abandon_on_cancel=True)
             ).items():
@@ -138,6 +147,7 @@ class Remains:
     async def remove_spares(self) -> None:
         store, objects = self._transfer.store, self._transfer.objects
         try:
+            self._require_finished()
             page = await run_in_thread(
                 partial(store.list, SPARE, deep=True), abandon_on_cancel=True
             )
