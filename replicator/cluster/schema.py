@@ -3,6 +3,7 @@
     node/<name>               live node; bound to its lease
     writer                    node that publishes to the object store; bound to its lease; empty: it resigned
     _unsure/<unit>            keys of the objects that the publishing node is changing
+    _former/<inode>           widest mode of a file that has lost its object (writeback.transfer.predecessors)
     _upload/<hash of its ID>  UploadRecord (replicator.writeback.cluster.shared_uploads)
     _forced/<key>             inode that a user wants uploaded under this key, whatever the rules say
     _format                   id of the cluster, and version of these records
@@ -194,7 +195,7 @@ WRITER_KEY, SUMMARY_KEY, HISTORY_KEY = b"writer", b"_summary", b"_era"
 RULES_KEY, OWNER_ID_KEY, GENERATION_KEY = b"_rules", b"_owner", b"_generation"
 CONVERTING_KEY, CONVERTED_KEY = b"_converting", b"_converted"
 # key prefixes
-NODES, UNSURE, FORCED = b"node/", b"_unsure/", b"_forced/"
+NODES, UNSURE, FORCED, FORMER = b"node/", b"_unsure/", b"_forced/", b"_former/"
 UPLOADS, HEARTBEATS, FORKS, OPS = b"_upload/", b"_heartbeat/", b"_fork/", b"_op/"
 # values of WRITER_KEY: any node may be elected at once; no node may be elected yet
 NOBODY, GATE = b"", b"@starting"

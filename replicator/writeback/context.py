@@ -178,6 +178,9 @@ class Commits(Protocol):
     async def record_intent(self, unit: str, keys: list[str]) -> None:
         """Records which keys of a unit are about to change, for the node that takes over after a crash."""
 
+    async def record_former_modes(self, modes: dict[InodeNumber, int]) -> None:
+        """Records `ObjectTable.former_mode` of some files, for the node that takes over."""
+
 
 MAX_RELAYED_BYTES = 1 << 20  # larger files of other nodes do not pass through this one
 DAMAGED_COPY = (

@@ -31,11 +31,13 @@ from fs.storage.base import SPARE
 from fs.storage.owner import Generation
 from fs.storage.ownership import Ownership
 from fs.threads import Signal, in_parts, in_slices, let_others_run, run_in_thread
+from fs.types import InodeNumber
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.cluster.gathering import Gathering
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.records import object_key, object_of
 from replicator.cluster.schema import (
+    FORMER,
     GENERATION_KEY,
     NOBODY,
     STORE_KEY,
@@ -323,8 +325,12 @@ class Leader:
         self._records.begin()
         kvs, _ = await self._etcd.get_range(*below(UNSURE))
         unsure = [key for kv in kvs for key in _decode_keys(kv.value)]
+        formers, _ = await self._etcd.get_range(*below(FORMER))
         known = self._transfer.objects.unsure()
         with self._transfer.index.transaction():
+            for name, mode, _ in formers:
+                if (number := name.removeprefix(FORMER)).isdigit() and mode and mode.isdigit():
+                    self._transfer.objects.set_former_mode(InodeNumber(int(number)), int(mode))
             for key in unsure:
                 if key not in known:
                     self._transfer.objects.mark_unsure(key, None)
@@ -383,6 +389,11 @@ class Leader:
         await self.write_keys({unsure_key(unit): msgspec.json.encode(keys) if keys else None})
         if keys and self._marker is not None:
             await self._marker.cover()
+
+    async def record_former_modes(self, modes: dict[InodeNumber, int]) -> None:
+        await self._announcements.write(
+            {FORMER + b"%d" % one: b"%d" % mode if mode else None for one, mode in modes.items()}
+        )
 
     def transaction(self) -> Txn:
         """Returns a transaction that succeeds only while this node publishes."""

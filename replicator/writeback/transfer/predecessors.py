@@ -3,7 +3,7 @@
 The mount has no ACLs, and without root it knows only one group. So they pass from file to file in a directory store.
 
 Invariant: an object that leaves before its file is stored under another name stays open until then. For the next
-worker it is gone, so the file keeps only the rights that all users had.
+worker or elected node it is gone, so the file keeps only the rights that all users had.
 """
 
 import contextlib
@@ -27,6 +27,7 @@ from fs.types import InodeNumber
 from replicator.writeback.context import TransferContext
 
 MAX_OPEN = 256  # further files keep only the rights that all users had
+FORGOTTEN_AT_ONCE = 32
 
 
 class Predecessors:
@@ -36,6 +37,7 @@ class Predecessors:
         self._transfer = transfer
         self._directory = as_directory(transfer.store)
         self._left: dict[InodeNumber, EarlierObject] = {}
+        self._ended: set[InodeNumber] = set()  # their records in etcd go with the next one
 
     def _rows(self, number: InodeNumber) -> list[StoredObject]:
         node_ids = self._transfer.index.node_ids
@@ -59,6 +61,10 @@ class Predecessors:
             self._left[number] = left
             with self._transfer.index.transaction():
                 objects.set_former_mode(number, left.widest)
+            if (commits := self._transfer.commits) is not None:
+                modes = dict.fromkeys(itertools.islice(self._ended, FORGOTTEN_AT_ONCE), 0)
+                self._ended -= {*modes, number}
+                await commits.record_former_modes(modes | {number: left.widest})
 
     def _open(self, row: StoredObject) -> EarlierObject:
         assert self._directory is not None
@@ -73,11 +79,13 @@ class Predecessors:
     def after_change(self, now: StoredObject | None) -> None:
         """Closes the file that *now* has followed, and some of deleted successors. Call it in a transaction."""
         ended = [one for one in itertools.islice(self._left, MAX_OPEN) if not self._has_name(one)]
-        if self._left and now is not None:
+        if self._directory is not None and now is not None:
             ended.append(self._transfer.index.node_ids.ino(now.ino))
         for number in ended:
-            if self._left.pop(number, None):
+            if self._left.pop(number, None) or self._transfer.objects.former_mode(number):
                 self._transfer.objects.set_former_mode(number, 0)
+                if self._transfer.commits is not None:
+                    self._ended.add(number)
 
     def find(self, key: str, ino: int) -> EarlierObject | None:
         """Returns None for a new file, and for one that has an object under this key."""

@@ -39,6 +39,6 @@ def test_file_keeps_its_rights_or_gets_those_of_all_users(tmp_path, crashes):
             await node.close_file(handle)
         await cluster.until(lambda: len(list(tmp_path.glob("*.old"))) == 2)
         assert {name: facts(tmp_path / f"{name}.old") for name in before} == before
-        assert not node.parts.core.index.notes("former/") or crashes
+        assert not node.parts.core.index.notes("former/")
 
     run(story, has_store=True, cluster="")
