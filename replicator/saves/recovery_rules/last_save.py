@@ -14,6 +14,7 @@ from typing import NamedTuple
 from fs.checkpoints.completeness import covers
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.learning import is_named_like_state
+from fs.checkpoints.names import is_staged
 from fs.checkpoints.save import Evidence, Wholeness
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.checkpoints.vocabulary import is_optimizer, is_result, is_tracker
@@ -357,6 +358,8 @@ def _whole_save(case: ComparedSave) -> list[Write]:
             writes += later.writes
     writes = _without_finished(case, writes)
     torn = [write for write in case.job.last_weights if _is_torn_export(case, write)]
+    if (part := case.staged_part) and case.lacks(part.key) and not is_staged(part.key):
+        torn.append(part)  # state_5.json is open, and so in no save yet
     writes = list(dict.fromkeys(writes + torn))
     if not case.exports:
         return writes

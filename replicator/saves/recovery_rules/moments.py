@@ -16,10 +16,10 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from fs.checkpoints.kinds import WEIGHTS, kind_of
+from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
 from fs.checkpoints.records import SavedFile
-from fs.checkpoints.vocabulary import is_named_like_marker, is_tracker
+from fs.checkpoints.vocabulary import any_word, is_named_like_marker, is_tracker
 from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import SECOND_NS, GroupOf, Kind, Write, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS, is_named_like_output
@@ -28,6 +28,7 @@ from replicator.saves.recovery_rules.last_save import Decision
 
 CHATTY = 3  # a file with this many versions between two saves has a pace of its own
 _NUMBER = re.compile(r"\d+")
+_STEP = any_word("step|epoch|iter|iteration|resume")
 
 
 class NoMoment(Exception):
@@ -44,7 +45,7 @@ class Moment:
     def __init__(self, decision: Decision, writes: list[Write], group_of: GroupOf) -> None:
         self._decision, self._job, self._group_of = decision, decision.job, group_of
         raw = {write for writer in self._job.writers for write in writer.writes}
-        self._changes = under_final_names(raw)
+        self.changes = under_final_names(raw)
         self._chatty: set[str] = set()
         self.needed: dict[str, Write] = {}
         self.staying: dict[str, Write] = {}
@@ -57,8 +58,9 @@ class Moment:
             if not self.undone:
                 raise NoMoment("its changes may belong to the save before")
             self._add_later_changes()
+            self._refuse_removal()
             self._refuse_exports()
-            if decision.save.is_committed is None and not decision.is_loss:
+            if not decision.is_loss:
                 self._refuse_rewritten()
                 self._refuse_other_slot()
 
@@ -84,7 +86,7 @@ class Moment:
     def _leave_outputs(self) -> None:
         """Takes frames_5.h5 out of the save that has followed it."""
         decision, group_of = self._decision, self._group_of
-        deleted = {write.role for write in self._changes if write.kind is Kind.DELETE}
+        deleted = {write.role for write in self.changes if write.kind is Kind.DELETE}
         files = [write for write in self.undone if write.kind is Kind.FILE]
 
         def is_of_save(write: Write) -> bool:
@@ -112,7 +114,8 @@ class Moment:
             )
             if not is_output and _likeness(write.key) in alike:
                 continue
-            if not is_output and decision.save.is_committed is None:
+            if not is_output:
+                # Not even a declaration tells w_5.bin from a result that the job writes before each save.
                 raise NoMoment(f"{write.key} may be a finished result, or a part of that save")
             self.undone.remove(write)
 
@@ -137,7 +140,7 @@ class Moment:
             for weights in filter(None, earlier)
         ]
         versions = defaultdict(list)
-        for write in self._changes:
+        for write in self.changes:
             if write.kind is Kind.FILE and write.role not in self._decision.save.large_roles:
                 versions[write.key].append(write)
         first_ns = min((one.began_ns for one in filter(self._is_weights, undone)), default=0)
@@ -145,17 +148,20 @@ class Moment:
         first_ns = first_ns or max(one.active_ns for one in self._job.writers) + 1
         spans = [*sorted(span for span in spans if span[0] < first_ns), (first_ns, first_ns)]
         reads_ns = (read.ended_ns for writer in self._job.writers for read in writer.reads)
-        saved_ns = (one.ended_ns for one in self._changes if self._is_weights(one))
+        saved_ns = (one.ended_ns for one in self.changes if self._is_weights(one))
         earlier_ns = (at_ns for at_ns in (*reads_ns, *saved_ns) if at_ns < first_ns)
         start_ns = max(earlier_ns, default=self._job.first_end.born_ns)
         pauses = [(old[1], new[0]) for old, new in itertools.pairwise(spans)]
         pauses = pauses or [(start_ns, first_ns)]
         declared = {one for save in saves if save.is_committed is not None for one in save.writes}
-        deleted_ns = {one.key: one.began_ns for one in self._changes if one.kind is Kind.DELETE}
+        deleted_ns = {one.key: one.began_ns for one in self.changes if one.kind is Kind.DELETE}
+        savers = {one.writer for save in saves for one in save.large}
         for key, own in versions.items():
             between = [[one for one in own if low <= one.began_ns < high] for low, high in pauses]
-            if max(map(len, between)) > CHATTY:
+            if any(map(_has_own_pace, pauses, between, strict=True)):
                 self._chatty.add(key)
+                if _is_named_like_step(key) and own[-1].writer in savers:
+                    raise NoMoment(f"{key} changes between saves, and would be ahead")
             last = between[-1]
             is_known = is_tracker(key) and any(self._group_of(one.key) for one in undone)
             if not (last or is_known) and any(between[-2:]) and self._is_overtaken(own[-1]):
@@ -215,24 +221,35 @@ class Moment:
 
     def _add_later_changes(self) -> None:
         """Undoes what the job has overwritten since the moment, in whichever directory."""
-        at_ns, undone, save = self.at_ns, set(self.undone), self._decision.save
-        keys, savers = {one.key for one in undone}, {one.writer for one in save.large}
-        for write in self._since(at_ns):
+        undone = set(self.undone)
+        keys = {one.key for one in undone}
+        for write in self._since(self.at_ns):
             if write in undone or write.replaced_ns is None or write.key in self._chatty:
                 continue
             self.undone.append(write)
-            # A declared save needs no history.json that has followed its end.
-            is_beside = save.is_committed is not None and write.writer in savers
-            if write.key not in keys and (write.is_data or self._is_state(write) or not is_beside):
+            if write.key not in keys:
                 self.needed.setdefault(write.key, write)
         self.undone.sort(key=lambda write: write.began_ns)
 
+    def _refuse_removal(self) -> None:
+        """Keeps files deleted if nothing has followed, unless the save before has begun with the same deletions."""
+        undone, job = set(self.undone), self._job
+        writes, at_ns = (one for writer in job.writers for one in writer.writes), self.at_ns
+        if any(one.kind is not Kind.DELETE and one.began_ns >= at_ns for one in writes):
+            return
+        before = (one for save in job.saves for one in save.own if one not in undone)
+        usual = {one.role for one in before if one.kind is Kind.DELETE}
+        for write in self.undone:
+            is_usual = write.role in usual or self._decision.deletes_first
+            if write.kind is Kind.DELETE and not is_usual:
+                raise NoMoment(f"{write.key} was deleted, and no save has followed")
+
     def _refuse_exports(self) -> None:
-        """Keeps a finished final.pt from going back with an undeclared save that it lies in."""
+        """Keeps a finished final.pt from going back with a save that it lies in."""
         job, decision, undone = self._job, self._decision, set(self.undone)
         earlier = (one for save in job.saves for one in save.large if one not in undone)
         known = {*(one.role for one in earlier), *map(role_in_job, job.loaded)}
-        if decision.save.is_committed is not None or role_in_job(decision.key) not in known:
+        if role_in_job(decision.key) not in known:
             return
         for write in filter(self._is_weights, self.undone):
             if not (write.is_open or write.role in known or self._group_of(write.key)):
@@ -243,7 +260,7 @@ class Moment:
         created: dict[str, Write] = {}  # by step
         finished: dict[str, Write] = {}
         for write in self.undone:
-            step = "".join(_NUMBER.findall(write.key)[:1])
+            step = step_of(write.key)
             if write.kind is Kind.DELETE or self._is_by_product(write):
                 finished |= created
             elif step and write.kind is Kind.FILE and write.replaced_ns is None:
@@ -274,37 +291,52 @@ class Moment:
         finishing.update(self.staying.values())
         return [
             write
-            for write in self._changes
+            for write in self.changes
             if write.kind in (Kind.FILE, Kind.LINK) and write.began_ns > at_ns
             if write not in finishing and not self._is_by_product(write)
         ]
 
     def check(
         self,
+        now: Mapping[str, SavedFile],
         staying: Mapping[str, SavedFile],
         returning: Collection[SavedFile],
         is_lost: Callable[[SavedFile], bool],
     ) -> None:
-        """Examines a plan. *staying*: the files that it leaves as they are, without outputs."""
+        """Examines a plan. *staying*: those of the files *now* that it leaves as they are, without outputs."""
 
         def stays(write: Write) -> bool:
-            now = staying.get(write.key)
-            return bool(now and write.has_made(now) and not (write.is_open or is_lost(now)))
+            file = staying.get(write.key)
+            return bool(file and write.has_made(file) and not (write.is_open or is_lost(file)))
 
         times_ns = (self._deleted_ns(one, one.mtime_ns, self.undone) for one in returning)
         at_ns = min([self.at_ns, *filter(None, times_ns)])
         if self._is_alone:
             return
+        counts = Counter(one.role for one in self.changes if one.kind is Kind.FILE)
         for write in filter(stays, self._since(at_ns)):
             # `done` may tell the next job that the lost file is final. Nothing can depend on a torn one.
             is_end = self._decision.is_loss and (not write.size or is_named_like_marker(write.key))
-            if write.replaced_ns is None and (is_end or kind_of(write.key, write.size) is WEIGHTS):
+            # table_5.json is one of the job's results. A single crash.txt or a log is none.
+            kind = kind_of(write.key, write.size)
+            is_result = kind is WEIGHTS or (kind is not LOG and counts[write.role] > 1)
+            if write.replaced_ns is None and (is_end or is_result):
                 raise NoMoment(f"the job has finished {write.key} since")
+
+        def has_broken_weights(writes: Iterable[Write]) -> bool:
+            return any(
+                one.is_open or is_lost(now[one.key])
+                for one in writes
+                if one.is_data and one.key in now
+            )
+
         for ended_ns, writes in self._decision.unproven:
-            files = [one for one in writes if one.kind is Kind.FILE and one.key in staying]
-            is_broken = any(one.is_open or is_lost(staying[one.key]) for one in files)
-            if ended_ns >= at_ns and not is_broken and (ahead := next(filter(stays, files), None)):
-                raise Ahead(ahead.key)
+            # If both have broken weights, each recovery undoes its own, or leaves an error.
+            if ended_ns < at_ns or all(map(has_broken_weights, (writes, self.undone))):
+                continue
+            for write in (one for one in writes if one.kind is Kind.FILE and one.key in staying):
+                if write.has_made(staying[write.key]):
+                    raise Ahead(write.key)
 
     def check_skipped(self, save: Burst) -> None:
         """Examines the last save before the broken one, if a plan goes back further."""
@@ -336,7 +368,7 @@ class Moment:
         if gap_ns <= 0:
             return 0  # the job has rotated it after its successor
         versions_ns = (
-            one.ended_ns for one in self._changes if one.ino == deletion.ino and one.is_data
+            one.ended_ns for one in self.changes if one.ino == deletion.ino and one.is_data
         )
         saved_ns = max([saved_ns, *(ns for ns in versions_ns if ns <= deletion.began_ns)])
         age_ns, old = deletion.began_ns - saved_ns, self._group_of(file.key)
@@ -360,10 +392,10 @@ class Moment:
 
     def _has_finished(self, saved_ns: int, deletion: Write) -> bool:
         """Returns whether the job has written a result for a deleted save: final.pt before, or fold_1.pt next."""
-        files = (one for one in self._changes if one.kind is Kind.FILE and one.is_data)
+        files = (one for one in self.changes if one.kind is Kind.FILE and one.is_data)
         weights = [one for one in files if not one.is_by_product]
         counts = Counter(one.role for one in weights)
-        deleted = {one.role for one in self._changes if one.kind is Kind.DELETE}
+        deleted = {one.role for one in self.changes if one.kind is Kind.DELETE}
         following = [one for one in weights if one.began_ns > deletion.began_ns][:1]
         before = (one for one in weights if saved_ns + DUE_NS < one.began_ns < deletion.began_ns)
         return any(
@@ -381,10 +413,27 @@ class Ahead(NoMoment):
         self.key = key
 
 
+def step_of(key: str) -> str:
+    """Returns the first number in a key, or ""."""
+    return "".join(_NUMBER.findall(key)[:1])
+
+
 def _likeness(key: str) -> tuple[str, ...]:
     """Returns what foo_5.ubj and bar_5.ubj have in common."""
     directory, name = posixpath.split(key)
     return directory, posixpath.splitext(name)[1], *_NUMBER.findall(name)[:1]
+
+
+def _has_own_pace(pause: tuple[int, int], versions: list[Write]) -> bool:
+    """Returns whether many versions of a file fill the pause between two saves, and do not come with one of them."""
+    low_ns, high_ns = pause
+    gaps = itertools.pairwise([low_ns, *(one.began_ns for one in versions), high_ns])
+    return len(versions) > CHATTY and 2 * max(new - old for old, new in gaps) < high_ns - low_ns
+
+
+def _is_named_like_step(key: str) -> bool:
+    """Returns True for step.json and trainer_state.json, but not for progress.json."""
+    return is_named_like_state(key) or _STEP.search(posixpath.basename(key)) is not None
 
 
 def _count_opening(

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from fs.checkpoints.learning import without_part
-from fs.checkpoints.names import is_staged, jobs_in
+from fs.checkpoints.names import jobs_in
 from fs.checkpoints.vocabulary import is_optimizer
 from fs.writers.bursts import MIN_PAUSE_NS, Burst, saves_of, under_final_names
 from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
@@ -41,7 +41,9 @@ def with_partners(
     began_ns, parents = decision.save.began_ns, {one.id: one for one in others}
     for other in sorted(others, key=lambda one: abs(one.active_ns - began_ns)):
         job = decision.job
-        if not (beside := _changes_in_step(job, decision.save, other, group_of)):
+        near = _changes_in_step(job, decision.save, other, group_of)
+        beside = near or _changes_in_step(job, decision.save, other, group_of, is_loose=True)
+        if not beside:
             continue
         theirs = [write for writes in beside.values() for write in writes]
         is_part = _is_named_like_a_part(decision.save.large, theirs, group_of)
@@ -56,31 +58,24 @@ def with_partners(
             is_awaited = (is_part and not _in_sweep(theirs)) or may_hang
             if is_awaited or is_news_due or not (is_wanted or _is_beside(decision.save, theirs)):
                 decision = decision._replace(job=job._replace(awaited=[*job.awaited, other]))
-        elif goes_back:
+        elif goes_back and near:
             decision = _joined(decision, other, beside)
         elif is_part or not other.has_ended_well:
-            if _is_unfinished(other, beside):
-                beside.popitem()  # its own recovery undoes that
             pairs = ((save.ended_ns, writes) for save, writes in beside.items())
             decision = decision._replace(unproven=[*decision.unproven, *pairs])
     return _beside_siblings(decision, now_ns)
 
 
-def _is_unfinished(partner: Writer, beside: Beside) -> bool:
-    """Returns whether the last save of a partner has left a temporary file, or lacks the end that the job's have."""
-    last, (*earlier, writes) = partner.writes[-1], beside.values()
-    if last.kind is Kind.FILE and is_staged(last.key):
-        return last.began_ns >= writes[0].began_ns
-    ends = {posixpath.basename(role_in_job(key)) for save in beside for key in save.ends}
-    names = [{posixpath.basename(one.role) for one in own} for own in (*earlier[-1:], writes)]
-    return bool(ends & names[0] - names[-1])
-
-
 # who saves in step
 
 
-def _changes_in_step(job: WritingJob, save: Burst, other: Writer, group_of: GroupOf) -> Beside:
-    """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own."""
+def _changes_in_step(
+    job: WritingJob, save: Burst, other: Writer, group_of: GroupOf, *, is_loose: bool = False
+) -> Beside:
+    """Returns the changes of a process beside the saves like *save*; none if it has a pace of its own.
+
+    *is_loose*: it may save long before or after the job, or only once, and the job may read its files.
+    """
     own = [one for one in job.saves if not save.kind or one.kind & save.kind]
     own = [one for one in own if one.ended_ns > other.born_ns]
     is_known = any(other.id == one.id for one in (*job.writers, *job.helpers))
@@ -90,17 +85,28 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer, group_of: Grou
     files = [one for one in changes if one.kind in (Kind.FILE, Kind.LINK)]
     # The driver of a job writes only its state.
     telling = [one for one in files if one.is_data] or files
-    if any(one.key in save.files for one in telling) or _derives(job, other, telling):
-        return {}  # a restarted job writes the same last.pt
+    weights = [write for one in job.saves for write in one.large]
+    if any(one.key in save.files for one in telling) or _has_read([other], weights):
+        return {}  # a restarted job writes the same last.pt, and an exporter follows each save
+    if is_loose:
+        is_earlier_job = 0 < other.ended_ns < max(job.first_end.born_ns, save.began_ns - PARTNER_NS)
+        has_weights = any(one.is_data for one in telling)
+        if is_earlier_job or not has_weights or _trials(telling) != _trials(weights):
+            return {}
+    elif _has_read(job.writers, telling):
+        return {}
+    # Its last weights before the job's first save, or else its first ones, are of the same step.
+    offsets_ns = [one.began_ns - own[0].began_ns for one in telling if is_loose]
+    offset_ns = max((ns for ns in offsets_ns if ns < 0), default=min(offsets_ns, default=0))
 
     since_ns = own[-2].ended_ns if len(own) > 1 else job.first_end.born_ns
     pause_ns = own[-1].began_ns - since_ns
     margin_ns = max(2 * MIN_PAUSE_NS, LAG_SHARE * pause_ns)
     beside: Beside = {}
     for write in changes:
-        nearest = min(own, key=lambda one: _distance_ns(one, write))
+        nearest = min(own, key=lambda one: _distance_ns(one, write, offset_ns))
         is_brief = write.is_open or write.ended_ns - write.began_ns < pause_ns / 2
-        if is_brief and _distance_ns(nearest, write) <= margin_ns:
+        if is_brief and _distance_ns(nearest, write, offset_ns) <= margin_ns:
             beside.setdefault(nearest, []).append(write)
     paired = {write for writes in beside.values() for write in writes}
     strays = [one for one in telling if one not in paired and one.began_ns > own[0].began_ns]
@@ -110,9 +116,10 @@ def _changes_in_step(job: WritingJob, save: Burst, other: Writer, group_of: Grou
         if (times_ns := [write.began_ns for write in writes if write in files])
     ]
     has_resumed = any(one.replaced_ns for one in telling) or bool(other.reads and job.resumed_from)
-    has_resumed &= other.born_ns < job.saves[0].ended_ns  # they have started together
     has_resumed &= bool(job.resumed_from) or any(one.replaced_ns for one in save.large)
-    is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or has_resumed)
+    # One meeting counts only if they have started together.
+    may_meet_once = (has_resumed or is_loose) and other.born_ns < job.saves[0].ended_ns
+    is_usual = 2 * len(lags_ns) > len(own) and (len(lags_ns) > 1 or may_meet_once)
     is_usual &= 2 * len(strays) < len(paired.intersection(telling))
     # Jobs with paces of their own meet at times, but drift.
     drifts_ns = (abs(new - old) for old, new in itertools.pairwise(lags_ns))
@@ -172,20 +179,16 @@ def lag_of_follower_ns(first: Writer, others: Iterable[Writer], group_of: GroupO
     return max(lags_ns)
 
 
-def _distance_ns(save: Burst, write: Write) -> int:
-    return max(save.began_ns - write.ended_ns, write.began_ns - save.ended_ns)
+def _distance_ns(save: Burst, write: Write, offset_ns: int = 0) -> int:
+    began_ns, ended_ns = save.began_ns + offset_ns, save.ended_ns + offset_ns
+    return max(began_ns - write.ended_ns, write.began_ns - ended_ns)
 
 
-def _derives(job: WritingJob, other: Writer, theirs: list[Write]) -> bool:
-    """Returns whether one side has read the new weights of the other before it has saved, as an exporter does."""
-
-    def has_read(readers: Iterable[Writer], writes: list[Write]) -> bool:
-        first_ns = {write.key: write.began_ns for write in reversed(writes)}
-        reads = (read for one in readers for read in one.reads if read.key in first_ns)
-        return any(read.mtime_ns >= first_ns[read.key] for read in reads)
-
-    own = [write for save in job.saves for write in save.large]
-    return has_read(job.writers, theirs) or has_read([other], own)
+def _has_read(readers: Iterable[Writer], writes: list[Write]) -> bool:
+    """Returns whether a process has read new weights before it has saved, as an exporter does."""
+    first_ns = {write.key: write.began_ns for write in reversed(writes)}
+    reads = (read for one in readers for read in one.reads if read.key in first_ns)
+    return any(read.mtime_ns >= first_ns[read.key] for read in reads)
 
 
 # proof that two processes are one job

@@ -25,7 +25,7 @@ from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.recovery_rules.harm import harm_of, harm_of_leaving
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
-from replicator.saves.recovery_rules.moments import Ahead, Moment, NoMoment
+from replicator.saves.recovery_rules.moments import Ahead, Moment, NoMoment, step_of
 
 
 class Kept(NamedTuple):
@@ -425,7 +425,10 @@ class _Undo:
         """Returns what the undone save has deleted of the last saves of other names. A pause may have divided one."""
         deleted = {write.key for write in self._writes if write.kind is Kind.DELETE}
         began_ns = min(write.began_ns for write in self._writes) if deleted else 0
-        found, roles = {}, set(base.kind)
+        # state_4.json returns with model_4.pt, although it has come too early to count as a part.
+        steps = {step_of(one.key) for one in base.large if one.key in deleted} - {""}
+        states = {key for key in deleted if is_named_like_state(key) and step_of(key) in steps}
+        found, roles = self._files_of(Burst(self._moment.changes, ()), states), set(base.kind)
         for save in reversed(self._job.saves):
             if save.ended_ns <= began_ns and not save.kind & roles:
                 roles |= save.kind
@@ -583,7 +586,7 @@ class _Undo:
         changed = {*self._restored, *self._aside, *scene.outputs}
         rest = {key: one for key, one in scene.now.items() if not key.startswith(leaving)}
         rest = {key: file for key, file in rest.items() if key not in changed}
-        self._moment.check(rest, self._restored.values(), scene.is_lost)
+        self._moment.check(scene.now, rest, self._restored.values(), scene.is_lost)
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
         shown = max(weights, key=self._prominence, default=None)

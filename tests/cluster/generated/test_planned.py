@@ -12,7 +12,6 @@ from tests.cluster.generated.faults import (
     faults_of,
 )
 from tests.cluster.generated.kills import KINDS, KilledJob, KilledWorkload, kills
-from tests.cluster.generated.oracle import NEVER_EXISTED
 from tests.cluster.generated.simulated import simulate
 from tests.cluster.generated.workload_kinds import WORKLOADS
 from tests.support.tiers import by_tier
@@ -97,13 +96,15 @@ MENDED = {
     "a trial that dies while it deletes gets its save back": ("trials", 69, 17),
     "a late state counts as the start of the next save": ("early-state", 523, 41),
     "the first of two late states counts as that start": ("early-state", 751, 32),
-}
-# One kill for each fault that the recovery still has.
-KNOWN_FAULTS = {
     "an output inside a save stays without it": ("outputs", 11, 58),
     "a trial that dies after its last deletion gets its save back": ("trials", 181, 21),
+    "a trial that dies among its deletions gets its save back": ("trials", 194, 113),
     "a partner keeps its first save beside a lost one": ("in-step-lost", 353, 16),
-    "half a deletion of the only committed save": ("even", 1807, 22),
+    "the only lock of a job returns": ("locked", 277, 17),
+    "an open state stays without its weights": ("resized", 472, 82),
+    "the torn state of a partner stays alone": ("in-step", 415, 32),
+    "deleted weights return without their early state": ("in-step-lost", 182, 69),
+    "a partner that cannot go back stays alone": ("in-step-lost", 437, 62),
 }
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
@@ -118,7 +119,7 @@ MOST_FAULTS = {
     "resized": {STUCK: 2},
     "copied": {MISNAMED: 6, STUCK: 2},  # the report may name the copy in last/
     "locked": {MISNAMED: 1},
-    "outputs": {NEVER_EXISTED: 9, STUCK: 5},
+    "outputs": {STUCK: 6},
     "early-state": {STUCK: 19},
     "in-step": {STUCK: 19},
     "in-step-lost": {STUCK: 17},
@@ -161,16 +162,20 @@ def test_a_torn_single_file_is_undone_without_a_declaration(layout):
             assert not job.faults(done), (seed, done)
 
 
-STILL_WRONG = pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
-
-
-@pytest.mark.parametrize(
-    "name", [*MENDED, *(pytest.param(one, marks=STILL_WRONG) for one in KNOWN_FAULTS)]
-)
+@pytest.mark.parametrize("name", MENDED)
 def test_a_known_fault_has_ended(name):
-    kind, seed, done = (MENDED | KNOWN_FAULTS)[name]
+    kind, seed, done = MENDED[name]
     job = (KilledWorkload if kind in WORKLOADS else KilledJob)(kind, seed)
     assert set(job.faults(done)) <= (set() if job.is_declared else {NO_RESUME})
+
+
+@pytest.mark.xfail(
+    reason="as without ckptfs: nothing shows that a save follows",
+    strict=True,
+    raises=AssertionError,
+)
+def test_the_only_committed_save_returns_if_its_job_dies_after_deleting_it():
+    assert not KilledJob("even", 1807).faults(22)
 
 
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():

@@ -67,6 +67,12 @@ GO_BACK = {
     "a job with a pace of its own": f"{saves('x/a.pt 2s 1:y/b.pt 2s 1:y/b.pt 4s 1:y/b.pt', pause_s=3)} "
     "| x/a.pt... 1s 1:+y/b.pt !kill 1:!kill",
     "a trial that has ended well": f"{saves('lr_1/a.pt 1:lr_2/a.pt')} | lr_1/a.pt... 1:+lr_2/a.pt 1:!0 !kill",
+    "a step file that is written five times": f"{saves('step.json 1s ' * 5 + 'a.pt', pause_s=30)} "
+    f"| {'step.json 1s ' * 5} a.pt... !kill",
+    "a status file at its own pace": f"{saves('status.json 4s ' * 5 + 'a.pt', pause_s=4)} "
+    f"{'status.json 4s ' * 5} | a.pt... !kill",
+    "an actor long before its critic": f"{saves('x/a.pt 20s 1:y/b.pt', pause_s=30)} | x/a.pt... !kill 1:!kill",
+    "a report of the crash": f"{saves('last.pt')} | last.pt~ +crash.json !1",
     "two trials that are both torn": f"{saves('lr_1/a.pt 1:lr_2/a.pt')} | lr_1/a.pt... 1:lr_2/a.pt... !kill 1:!kill",
 }
 
@@ -98,6 +104,12 @@ STAY = {
     "weights or a result": f"{saves('qz_#.h5 a.pt')} qz_4.h5 a.pt... !kill",
     "a state in the middle of the pause": f"s.json {saves('a.pt 5s s.json', pause_s=5)} a.pt... !kill",
     "two processes in step": f"{saves('x/a.pt 1:y/b.pt')} x/a.pt 1:y/b.pt... !kill 1:!kill",
+    "a critic long after its actor": f"{saves('x/a.pt 20s 1:y/b.pt', pause_s=30)} x/a.pt 20s 1:y/b.pt... !kill 1:!kill",
+    "a critic that reads its actor": f"{saves('x/a.pt 1:<x/a.pt 1:y/b.pt')} x/a.pt 1:<x/a.pt 1:y/b.pt... !kill 1:!kill",
+    "a step file at its own pace": f"{saves('step.json 4s ' * 5 + 'a.pt', pause_s=4)} "
+    f"{'step.json 4s ' * 5} a.pt... !kill",
+    "a small result after the first file": f"{saves('model.pt table_#.json optim.pt')} "
+    "model.pt table_4.json optim.pt... !kill",
     "two seeds in step": f"{saves('seed_0/a.pt 1:seed_1/a.pt')} seed_0/a.pt 1:seed_1/a.pt... !kill 1:!kill",
 }
 
