@@ -60,7 +60,7 @@ class Moment:
             self._add_later_changes()
             self._refuse_removal()
             self._refuse_exports()
-            if not decision.is_loss:
+            if decision.save.is_committed is None and not decision.is_loss:
                 self._refuse_rewritten()
                 self._refuse_other_slot()
 

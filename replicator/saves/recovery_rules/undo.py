@@ -100,7 +100,7 @@ def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     writes = [write for write in decision.save.writes if write in undone]
     whole = decision.save
     began_ns, is_alone = decision.save.began_ns, len(undone) == 1 < len(decision.save.large)
-    decision = decision._replace(save=Burst(writes, decision.save.large_roles))
+    decision = decision._replace(save=Burst(writes, whole.large_roles, whole.ended_by, whole.ends))
     # After a torn optim.pt, the job may have begun its next save with model.pt. A second optim.pt is a retry.
     files = (write for write in decision.writes if write.kind is Kind.FILE)
     newest = {file.key: file for file in files if file.is_open or file.key != decision.key}
