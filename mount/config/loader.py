@@ -162,7 +162,7 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         elif isinstance(values.get(table, {}), dict):
             values[table] = values.get(table, {}) | {inner: value}
         origins[key] = origin
-    if declines_store := str(values.get("durable", "")).lower() == "none":
+    if declines_store := values.get("durable") == "none":  # "None" is a launcher's unset variable
         values["durable"] = ""
     commit = values.pop("commit") if origins.get("commit") == "--commit" else None
     try:

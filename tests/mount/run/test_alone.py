@@ -35,6 +35,7 @@ def test_job_without_a_store_must_say_so(site):
     assert "`--durable none`" in refused.output and "saved" not in refused.output
     forgotten = refused.node.cli("run", "--", "echo", "saved", check=False)
     assert (forgotten.returncode, forgotten.stdout) == (2, "")
+    assert site.start(script, "--durable", str(None)).wait() == 2
     assert site.start(script, "--durable", "none").succeeds() == "saved\n"
     assert site.leftovers() == []
 
