@@ -2,7 +2,8 @@
 
 The keeper lists them in its notes, which each node follows. So an fsync asks no other node.
 
-Invariant: a file counts only if the safe save has one like it. A result in a checkpoint's directory does not.
+Invariant: a file counts only if the safe save has one like it. A result in a checkpoint's directory does not,
+nor does a correction in a finished save.
 """
 
 import re
@@ -17,6 +18,7 @@ MAX_SERIES, MAX_PATTERNS = 256, 64
 GATEWAY_FILE = (
     ".tmp-gateway-"  # mount.gateway syncs for the rules, although its client asks only for RAM
 )
+_NUMBER = re.compile(r"[0-9]+")
 _TEMPORARY_PART = re.compile(
     r"^[._]?te?mp[-_.]|[-_.](?:orbax-checkpoint-)?(?:te?mp|partial|part|incomplete)[^.]*|~$"
 )
@@ -35,7 +37,20 @@ def describe(record: SeriesRecord, commits: Iterable[str]) -> DeclaredSeries | N
     for key in keys | ends:
         places = _places(key)
         patterns.add(_pattern(*next((one for one in places if one[0] in homes), places[0])))
-    return DeclaredSeries(tuple(sorted(patterns)[:MAX_PATTERNS]), record.store.safe is not None)
+    is_stored = record.store.safe is not None
+    return DeclaredSeries(tuple(sorted(patterns)[:MAX_PATTERNS]), is_stored, safe.label)
+
+
+def is_in_finished_save(key: str, series: DeclaredSeries) -> bool:
+    """Returns whether a file lies in the safe save of a numbered series, or in an earlier one."""
+    steps = _NUMBER.findall(series.label)
+    for name in key.split("/") if series.label else ():
+        if name == series.label:
+            return True
+        # In `loss=0.31-epoch=4`, a lower number proves nothing.
+        if len(steps) == 1 and _NUMBER.sub("#", name) == _NUMBER.sub("#", series.label):
+            return any(int(step) < int(steps[0]) for step in _NUMBER.findall(name))
+    return False
 
 
 def patterns_of(key: str) -> set[str]:

@@ -255,10 +255,14 @@ class RefusalReport(msgspec.Struct, frozen=True):
 
 
 class DeclaredSeries(msgspec.Struct, frozen=True, array_like=True):
-    """The files of a series with a safe save (fs.checkpoints.declared_series). *is_stored*: the store has one."""
+    """The files of a series with a safe save (fs.checkpoints.declared_series). *is_stored*: the store has one.
+
+    *label*: of that save.
+    """
 
     patterns: tuple[str, ...]
     is_stored: bool
+    label: str = ""
 
 
 class KeeperNotes(msgspec.Struct, omit_defaults=True):

@@ -137,6 +137,12 @@ class Syncs(Protocol):
     async def after_naming(self, attr: Attr) -> None:
         """Waits for the new name of a file that was synced, or of a directory with such files."""
 
+    async def after_unlink(self, parent: int, name: bytes) -> None:
+        """Waits for a deletion that commits synced bytes."""
+
+    async def wait_for_names(self) -> None:
+        """Waits for the names that synced files have got later, after an fsync(2) of a directory."""
+
     @property
     def callers(self) -> Callers: ...
 
@@ -607,6 +613,8 @@ class Vfs:
         attr = await self.catalog.unlink(parent, name, self.arena.now_ns(), op)
         self.on_name_removed(attr)
         await self._wait_freed(queued, op)
+        if self._syncs is not None and op.op_id:
+            await self._syncs.after_unlink(parent, name)
 
     async def rmdir(self, parent: int, name: bytes, op: Op) -> None:
         await self._keep_order(None, op)
@@ -816,7 +824,7 @@ class Vfs:
                     self.handle_last_close(ino)
                 raise
         if self._moves is not None and not writable:
-            self._moves.note_reader(attr)
+            self._moves.note_reader(attr, op)
         return await self._writable_handle(ino, op) if writable else ino | FH_CACHED
 
     async def _prepare_hidden_edit(self, ino: int, *, may_be_mapped: bool) -> None:
@@ -938,6 +946,22 @@ class Vfs:
     async def fsync(self, fh: int) -> None:
         """Completes the current version, and waits until it survives this node."""
         await self._sync(fh & FH_INO_MASK, is_move=False, is_writer=bool(fh & FH_WRITABLE))
+
+    async def fsync_directory(self) -> None:
+        if self._syncs is not None:
+            await self._syncs.wait_for_names()
+
+    def is_unstored_copy(self, attr: Attr) -> bool:
+        """Returns whether a stat of a file may end a move, so that the kernel must not cache its attributes."""
+        if self._moves is None or attr.ino not in self._moves.copied:
+            return False
+        if self._written.is_stored(attr):
+            del self._moves.copied[attr.ino]
+        return attr.ino in self._moves.copied
+
+    async def before_stat(self, attr: Attr, op: Op) -> None:
+        if self._moves and self.is_unstored_copy(attr) and await self._moves.is_by_mover(op):
+            await self._sync(attr.ino, is_move=True)
 
     async def _sync(self, ino: int, *, is_move: bool, is_writer: bool = False) -> None:
         if (attr := self.index.attr(ino)) is not None and stat.S_ISREG(attr.mode):

@@ -175,7 +175,7 @@ class WrittenFiles:
         open_files, recorded = self._open_files, usage_of(self._index, attr.ino)
         usage = recorded
         self._mend_cut(attr.ino)
-        if is_sync and (attr.ino in self._files or not self._is_stored(attr)):
+        if is_sync and (attr.ino in self._files or not self.is_stored(attr)):
             usage |= FileUse.SYNCED
         if not open_files.has_writers(attr.ino):
             closed = self._files.get(attr.ino)
@@ -237,7 +237,7 @@ class WrittenFiles:
             file.is_cut = False
             self._open_files.note_change(ino)
 
-    def _is_stored(self, attr: Attr) -> bool:
+    def is_stored(self, attr: Attr) -> bool:
         return self._objects.is_durable(attr.ino, attr.version)
 
     async def review(self, attr: Attr) -> bool:

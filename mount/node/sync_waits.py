@@ -4,7 +4,8 @@ Invariants:
 - No timeout ends a wait with success. The size of a file does not shorten it.
 - A file of a declared series with a safe save does not wait: a recovery would undo its save. Nor does a shard of
   the gateway, whose client asks only for RAM.
-- Without another node, the store has the only copy of the names too. So the rename that follows a sync waits too.
+- Without another node, the store has the only copy of the names too. So the rename that follows a sync waits too,
+  a later one waits in the fsync of a directory, and so does the deletion of a journal, which is SQLite's commit.
 """
 
 import errno
@@ -16,8 +17,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from fs.checkpoints.declared_series import GATEWAY_FILE, patterns_of
+from fs.checkpoints.declared_series import GATEWAY_FILE, is_in_finished_save, patterns_of
 from fs.errors import FsError
+from fs.metadata.sidecars import JOURNAL
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import Rule
 from fs.types import ROOT_INO, Attr
@@ -56,6 +58,7 @@ class SyncWaits:
         self._keeping = keeping
         self._fsyncs = trio.CapacityLimiter(FSYNCS_AT_ONCE)
         self._synced: OrderedDict[int, float] = OrderedDict()
+        self._renamed: set[int] = set()  # those of them whose new names have not waited
 
     async def wait(self, ino: int, *, is_move: bool) -> None:
         core, cluster = self._core, self._cluster
@@ -86,21 +89,33 @@ class SyncWaits:
 
     async def after_naming(self, attr: Attr) -> None:
         paths, since_s = self._core.paths, trio.current_time() - NAMING_S
-        while self._synced and next(iter(self._synced.values())) < since_s:
-            self._synced.popitem(last=False)
         files = [attr.ino] if attr.ino in self._synced else []
         if self._synced and stat.S_ISDIR(attr.mode) and (top := paths.prefix(attr.ino)):
             files = [
                 ino for ino in self._synced if any(key.startswith(top) for key in paths.keys(ino))
             ]
         for ino in files:
-            await self.wait(ino, is_move=True)
+            if self._synced.get(ino, since_s) > since_s:
+                await self.wait(ino, is_move=True)
+            elif ino in self._synced:
+                self._renamed.add(ino)
+
+    async def after_unlink(self, parent: int, name: bytes) -> None:
+        if name.endswith(JOURNAL):
+            database = self._core.index.child(parent, name.removesuffix(JOURNAL))
+            if database is not None and database.ino in self._synced:
+                await self.wait(database.ino, is_move=True)
+
+    async def wait_for_names(self) -> None:
+        for ino in list(self._renamed):
+            await self.wait(ino, is_move=False)
+            self._renamed.discard(ino)
 
     def _note_synced(self, ino: int) -> None:
         self._synced[ino] = trio.current_time()
         self._synced.move_to_end(ino)
         if len(self._synced) > MAX_SYNCED:
-            self._synced.popitem(last=False)
+            self._renamed.discard(self._synced.popitem(last=False)[0])
 
     def _has_other_node(self, ino: int) -> bool:
         """Returns whether a file may get a replica."""
@@ -115,13 +130,15 @@ class SyncWaits:
         is_edited = usage_of(self._core.index, ino) & (FileUse.OUTPUT | FileUse.CONTINUED)
         if is_edited or self._core.open_files.writer_flags(ino) & os.O_APPEND:
             return False
-        keys = (key for key, rule in rules.items() if rule.on_loss == "recover")
+        keys = [key for key, rule in rules.items() if rule.on_loss == "recover"]
         patterns, has_other_node = (
             set[str]().union(*map(patterns_of, keys)),
             self._has_other_node(ino),
         )
         return any(
-            (series.is_stored or has_other_node) and not patterns.isdisjoint(series.patterns)
+            (series.is_stored or has_other_node)
+            and not patterns.isdisjoint(series.patterns)
+            and not any(is_in_finished_save(key, series) for key in keys)
             for series in self._keeping.notes.declared.values()
         )
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import trio
 
 from fs.errors import FsError
+from fs.metadata.sidecars import JOURNAL
 from fs.policy.explain import Explanation, explain
 from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction, UploadDecision
@@ -215,16 +216,15 @@ class Durable:
         """
         attr = self.transfer.index.attr(ino)
         version = attr.version if attr is not None else 0
+        await self.differences.update()
         if self._is_uploaded_or_deleted(ino, version):
             return
         self.publisher.retry_now()
         with self.publisher.syncing(ino):
             while not self._is_uploaded_or_deleted(ino, version):
                 await self.differences.update()
-                own = (
-                    found for found in self.differences.of(ino) if found.new and not found.forced
-                )
-                if keys := [found.key for found in own]:
+                own = [found for found in self.differences.of(ino) if found.new]
+                if keys := [one.key for one in own + self._journals(ino) if not one.forced]:
                     await self.publisher.force(keys)
                 if self._names_skipped_files(ino):
                     return
@@ -249,7 +249,13 @@ class Durable:
         if not stat.S_ISREG(attr.mode):  # a directory of another program may have no object
             return self.differences.is_examined(ino) and not self.differences.of(ino)
         stored = {one.key for one in self.transfer.objects.of(ino) if one.version >= version}
-        return bool(stored) and stored.issuperset(self.transfer.paths.keys(ino))
+        keys = self.transfer.paths.keys(ino)
+        return bool(stored) and stored.issuperset(keys) and not self._journals(ino)
+
+    def _journals(self, ino: int) -> list[Difference]:
+        """Returns the pending deletions of a database's journal, which would undo its last commit."""
+        keys = (key + JOURNAL.decode() for key in self.transfer.paths.keys(ino))
+        return [found for found in map(self.differences.at, keys) if found and found.new is None]
 
     def _raise_refused(self, keys: set[str]) -> None:
         since_ns = time.time_ns() - int(self.refused_s * 1e9)

@@ -6,9 +6,11 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import time
 
 import pytest
 
+from mount.node.sync_waits import NAMING_S
 from tests.support.disk import durable_mount
 from tests.support.waiting import DEADLINE, DEADLINE_S
 
@@ -102,6 +104,60 @@ def test_each_commit_of_a_write_ahead_log_is_stored(mount, disk, tmp_path):
                 shutil.copy(disk.path / name, copy)
             with contextlib.closing(sqlite3.connect(copy / "a.db")) as stored:
                 assert stored.execute("SELECT count(*) FROM t").fetchone() == (count,)
+
+
+def test_a_commit_leaves_no_journal_in_the_store(mount, disk):
+    with contextlib.closing(sqlite3.connect(mount.path / "a.db", autocommit=True)) as database:
+        for statement in "CREATE TABLE t (x)", *["INSERT INTO t VALUES (1)"] * 3:
+            database.execute(statement)
+            assert not (disk.path / "a.db-journal").exists()
+            assert (disk.path / "a.db").read_bytes() == (mount.path / "a.db").read_bytes()
+
+
+def assert_waits_for_store(mount, disk, *command):
+    """Runs a command while the store is offline, and lets it end afterwards."""
+    with subprocess.Popen(command) as process:
+        try:
+            with pytest.raises(subprocess.TimeoutExpired):
+                process.wait(0.7)
+        finally:
+            disk.go_online()
+        mount.cli("persist", str(mount.path))  # retries at once
+        assert process.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.long
+def test_fsync_of_a_directory_stores_a_late_rename(mount, disk):
+    write_synced(mount.path / "table.tmp")
+    time.sleep(NAMING_S)
+    disk.go_offline()
+    os.rename(mount.path / "table.tmp", mount.path / "table")
+    assert_waits_for_store(mount, disk, "sync", mount.path)
+    assert (disk.path / "table").read_bytes() == DATA
+
+
+def test_rsync_removes_no_original_of_an_unstored_copy(mount, disk, tmp_path):
+    (old := tmp_path / "old").mkdir()
+    (old / "results").write_bytes(DATA)
+    assert os.listdir(mount.path) == []
+    disk.go_offline()
+    for _ in range(2):
+        subprocess.run(["rsync", "-a", old, mount.path], check=True, timeout=DEADLINE_S)
+    assert_waits_for_store(mount, disk, *MOVES[3], old, mount.path)
+    assert os.listdir(old) == [] and (disk.path / "old/results").read_bytes() == DATA
+
+
+def test_a_move_waits_although_an_equal_file_was_read(mount, disk, tmp_path):
+    for name in "ab":
+        (tmp_path / name).write_bytes(name.encode() + DATA)
+        os.utime(tmp_path / name, (1e9, 1e9))
+    shutil.move(tmp_path / "a", mount.path)
+    disk.go_offline()
+    script = (
+        "import shutil, sys; open(sys.argv[2] + '/a', 'rb').close(); shutil.move(*sys.argv[1:])"
+    )
+    assert_waits_for_store(mount, disk, sys.executable, "-c", script, tmp_path / "b", mount.path)
+    assert (disk.path / "b").read_bytes() == b"b" + DATA
 
 
 def test_a_move_ends_when_the_store_has_the_files(mount, disk, tmp_path):

@@ -346,6 +346,9 @@ def test_only_a_declared_save_with_a_safe_predecessor_goes_on(layout, nodes):
         await cluster.sleep(30)
         for name in "step_3/embeddings.pt", "last/embeddings.pt", "other/step_3/__0_0.distcp":
             assert await (await SyncedFile(writer, name).begin(NEW)).sync() > copy_s
+        if layout == "dcp":  # corrections in finished saves
+            for name in "step_2/__0_0.distcp", "step_3/__0_0.distcp":
+                assert await (await SyncedFile(writer, name).begin(NEW)).sync() > copy_s
 
     rules = [{"path": "**", "commit": "meta.json"}] * (layout == "commit")
     alone = {"cluster": "", "has_store": True} if nodes == 1 else {}
