@@ -139,6 +139,7 @@ class Node:
         if (directory := as_directory(uploads.transfer.store)) is None:
             ownership = uploads.claim.ownership
             watch = BucketWatch(uploads.publisher, arrivals, uploads.object_check, ownership)
+            uploads.confirm = watch.confirm
             return watch, BucketLooks(self.core, self.coordinator, arrivals, book)
         parts = directory, uploads.transfer, arrivals, uploads.object_check.check
         if not directory.is_covered or self._store_opens is None:

@@ -2,7 +2,7 @@
 
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
@@ -26,7 +26,7 @@ from replicator.writeback.durability import Durable
 from replicator.writeback.multipart_table import MultipartTable
 from replicator.writeback.others.arrivals import Arrivals
 from replicator.writeback.others.checkpoint_check import CheckpointCheck
-from replicator.writeback.others.object_check import ObjectCheck
+from replicator.writeback.others.object_check import CheckResult, ObjectCheck
 from replicator.writeback.planning.scheduler import Schedule
 from replicator.writeback.publisher import Publisher
 
@@ -109,6 +109,8 @@ class Uploads:
             cycles.object_records.stand_in() if in_cluster else self.own_records,
             self,
         )
+        self.confirm: Callable[[list[StoredObject]], Awaitable[CheckResult]]
+        self.confirm = self.object_check.check  # for a bucket, its watch takes this over
         self.checkpoint_check = CheckpointCheck(
             self.transfer, self.object_check, self.publisher.safe, self.schedule.book, core.tree
         )

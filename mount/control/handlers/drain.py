@@ -282,7 +282,7 @@ async def _find_missing(
     """Like `missing_objects`. A job gives a slow store all the time that it needs, and asks again after an error."""
     if math.isfinite(node.core.patience.umount_drain_s):
         return await missing_objects(node, objects, deadline_s)
-    checked = await node.require_uploads().object_check.check(objects())
+    checked = await node.require_uploads().confirm(objects())
     if checked.unknown:
         raise Unconfirmed(checked.unknown)
     return checked.missing

@@ -163,7 +163,7 @@ def _may_wait(core: Core, membership: Membership, waited_s: float) -> bool:
 
 async def _check_reported(uploads: Uploads, stored: StoredObject) -> None:
     """Checks an object that another node has reported as missing. Runs on the publishing node."""
-    if stored.key not in (await uploads.object_check.check([stored])).missing:
+    if stored.key not in (await uploads.confirm([stored])).missing:
         await uploads.transfer.announce(None, uploads.transfer.objects.get(stored.key))
 
 

@@ -173,6 +173,7 @@ async def wait_for_uploads(node: Node, request: WaitRequest, job: Job) -> WaitAn
         if not missing and requeued == uploads.object_check.requeued:
             return WaitAnswer()
         await trio.sleep(WRITERS_POLL_S)  # in a cluster, the publishing node queues them again
+        await walk(node.vfs, request.path)  # the mount may have followed its deletion in the store
 
 
 async def _confirm(

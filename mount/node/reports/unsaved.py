@@ -108,14 +108,14 @@ async def summarize_unsaved[Remaining: RemainingFiles](
 async def missing_objects(
     node: Node, objects: Callable[[], list[StoredObject]], deadline_s: float
 ) -> set[str]:
-    """Returns the keys of those *objects* that the store lacks. They are uploaded again if a node has the contents.
+    """Returns the keys of those *objects* that the store lacks. Their files go, or are uploaded again.
 
     Raises Unconfirmed if the store does not answer.
     """
     while True:
         checked = None
         with trio.move_on_at(max(deadline_s, trio.current_time() + CONFIRM_S)):
-            checked = await node.require_uploads().object_check.check(objects())
+            checked = await node.require_uploads().confirm(objects())
         if checked is not None and not checked.unknown:
             return checked.missing
         if trio.current_time() >= deadline_s:

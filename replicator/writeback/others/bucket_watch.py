@@ -10,6 +10,7 @@ Invariants:
 - An idle mount lists 1 + IDLE_LISTINGS pages in each pass, whatever the size of the bucket.
 """
 
+import contextlib
 import itertools
 import logging
 import math
@@ -37,7 +38,7 @@ from replicator.writeback.others.listed_changes import (
     ListingComparison,
     in_safe_order,
 )
-from replicator.writeback.others.object_check import OBJECTS_AT_ONCE, ObjectCheck
+from replicator.writeback.others.object_check import OBJECTS_AT_ONCE, CheckResult, ObjectCheck
 from replicator.writeback.others.store_watch import INTERVAL_S, WATCHED
 from replicator.writeback.others.unfinished_copies import UnfinishedCopies
 from replicator.writeback.publisher import Publisher
@@ -134,6 +135,19 @@ class BucketWatch:
         if not self._has_listed:
             self._has_listed = True
             await self._unshown.note(await self._list("", "", is_deep=True))
+
+    async def confirm(self, rows: list[StoredObject]) -> CheckResult:
+        """Like `ObjectCheck.check`, but first follows the deletions that the next pass would follow."""
+        checked = await self._check.check(rows, repairs=False)
+        if missing := [row for row in rows if row.key in checked.missing]:
+            with contextlib.suppress(CkptfsError, FsError):
+                for prefix in sorted({parent_of(row.key) for row in missing}):
+                    if any(map(self._check.may_repair, self._check.lacking(prefix[:-1]))):
+                        self._require_term()
+                        await self._compare_directory(prefix)
+            left = [row for row in missing if self._transfer.objects.get(row.key) == row]
+            checked.unknown.update((await self._check.check(left)).unknown)
+        return checked
 
     def warnings(self, path: str, *, with_name: bool) -> list[str]:
         """Tells of the objects at or below a key that the mount cannot show. Only the publishing node follows them."""

@@ -5,8 +5,8 @@ Invariants:
 - An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
   uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted. So is
   one that a job which shares the store has saved again (fs.storage.ownership).
-- If a program deletes its own object from a bucket, that is never undone. The deletion of another is undone only for a
-  caller that needs the file stored, such as `ckptfs wait`. Otherwise replicator.writeback.others.bucket_watch decides.
+- If a program deletes its own object from a bucket, that is never undone. About the deletion of another,
+  replicator.writeback.others.bucket_watch decides.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
 - The last copy in RAM is evicted only after the store has confirmed the object. If the store does not answer, the
   record in the metadata database is enough, so that writers never wait for the network.

@@ -59,9 +59,9 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
 def test_wait_awaits_an_object_that_another_check_has_just_missed(tmp_path, monkeypatch) -> None:
     store, check = MemoryStore(), ObjectCheck.check
 
-    async def check_second(self, objects):
+    async def check_second(self, objects, **options):
         await check(self, objects)
-        return await check(self, objects)
+        return await check(self, objects, **options)
 
     async def main() -> None:
         node = CommandNode(tmp_path, store)

@@ -1,4 +1,4 @@
-"""Objects that another program has deleted: the last copy stays in memory, and `ckptfs wait` uploads it again."""
+"""Objects that another program has deleted: the last copy stays in memory until the mount follows the deletion."""
 
 import os
 from collections.abc import Callable
@@ -39,14 +39,11 @@ def test_files_are_not_evicted_if_their_objects_are_missing(
         Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / 'f08')}"
     )
     node.wait_durable(directory)
-    assert all(node.stored(directory / name) == data for name, data in files.items())
-    # `ckptfs wait` notices a missing object
-    node.bucket.client.delete_object(
-        Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / 'f07')}"
-    )
-    node.wait_durable(directory)
-    assert node.stored(directory / "f07") == files["f07"]
-    assert all((directory / name).read_bytes() == data for name, data in files.items())
+    # `ckptfs wait` follows the deletions, as the watch would
+    left = {name: data for name, data in files.items() if name not in gone}
+    assert sorted(os.listdir(directory)) == sorted(left)
+    assert all(node.stored(directory / name) == data for name, data in left.items())
+    assert all((directory / name).read_bytes() == data for name, data in left.items())
 
 
 def test_cached_files_are_uploaded_to_a_recreated_bucket(node: S3Mount, directory: Path) -> None:

@@ -214,6 +214,43 @@ def test_deleted_checkpoints_stay_deleted(seed, nodes):
     play(story, nodes, LARGE * (seed // 4 % 2), seed)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("command", ["wait", "drain"])
+@pytest.mark.parametrize("prefix", ["run/step_1/", "run/", "notes", "run/step_2/b.pt"])
+def test_wait_and_unmount_decide_like_the_watch(prefix, command, nodes, monkeypatch):
+    monkeypatch.setattr("replicator.writeback.others.bucket_watch.INTERVAL_S", 1e6)
+
+    async def story(cluster, members):
+        await members[-1].write("notes.txt", b"ours")
+        await save(members[-1], "run/step_1", "run/step_2")
+        before = objects_of(cluster)
+        for key in [key for key in cluster.store._objects if key.startswith(prefix)]:
+            cluster.store.delete(key)
+        expected = before if prefix.endswith(".pt") else objects_of(cluster)
+        for node in reversed(members):
+            if command == "wait":
+                await node.ask("wait")
+            else:
+                await node.ask("drain", confirm=True)
+                await node.umount()
+        assert objects_of(cluster) == expected
+
+    play(story, nodes)
+
+
+def test_wait_fails_for_a_file_that_was_deleted_in_the_bucket():
+    async def story(cluster, members):
+        await members[0].write("notes.txt", b"ours")
+        await members[0].ask("wait")
+        await cluster.sleep(MINUTE_S)
+        cluster.store.delete("notes.txt")
+        with pytest.raises(CkptfsError):
+            await members[0].ask("wait", "notes.txt")
+        assert not objects_of(cluster)
+
+    play(story, 1)
+
+
 @ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("prefix", ["run/step_2/b.pt", ""], ids=["a shard", "the whole bucket"])
 @pytest.mark.parametrize("seed", mostly_long(range(6), 0))
