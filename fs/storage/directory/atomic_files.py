@@ -34,6 +34,7 @@ from fs.storage.directory.acls import if_permitted
 from fs.storage.directory.attributes import (
     AttributeTable,
     ObjectAttributes,
+    copy_user_xattrs,
     is_plain,
     link_info,
     object_info,
@@ -174,6 +175,8 @@ class AtomicFiles:
                 return False
             if is_real_root() and not original and wanted.uid not in (known[0].uid, known[1].uid):
                 return False  # another user has replaced it
+            if original or self._attributes.earlier.get(key)[1]:
+                copy_user_xattrs(old, fd)
             permissions.set_like_old(fd, old, wanted, known, is_copy=original is not None)
             return True
 

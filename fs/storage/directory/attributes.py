@@ -410,6 +410,14 @@ def _sidecar(key: str, version: str) -> bytes:
     return f"{name}-{version}".encode()
 
 
+def copy_user_xattrs(source: int, target: int) -> None:
+    """Gives the next version of a file the extended attributes that users have set in the store."""
+    with if_permitted():
+        for name in os.listxattr(source):
+            if name.startswith("user.") and not name.startswith("user.ckptfs."):
+                os.setxattr(target, name, os.getxattr(source, name))
+
+
 def _set_xattr(fd: int, attributes: ObjectAttributes) -> bool:
     """Returns False if the file cannot have the attribute."""
     data = msgspec.json.encode(msgspec.structs.replace(attributes, replaces=None))

@@ -392,7 +392,10 @@ class Leader:
 
     async def record_former_modes(self, modes: dict[InodeNumber, int]) -> None:
         await self._announcements.write(
-            {FORMER + b"%d" % one: b"%d" % mode if mode else None for one, mode in modes.items()}
+            {
+                FORMER + str(one).encode(): b"%d" % mode if mode else None
+                for one, mode in modes.items()
+            }
         )
 
     def transaction(self) -> Txn:

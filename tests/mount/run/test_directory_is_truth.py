@@ -442,6 +442,13 @@ def test_job_builds_on_the_edit_of_a_user(site, nodes):
     compare_with_bare(site, nodes, stories)
 
 
+def test_attribute_that_no_upload_would_keep_is_refused(site):
+    program = f"{sys.executable} -Sc 'import os, sys; os.setxattr(*sys.argv[1:], b\"always\")'"
+    script = f"echo data > f; {program} f user.ckptfs.persist; ! {program} f user.origin"
+    (task,) = start_on(site, "a", f"echo ready; {script}")
+    assert "Operation not supported" in task.succeeds()
+
+
 UNLIKE_BARE = {
     "size": ("ls -l f", "echo user >> f", "stat -c %s f > size"),
     "removed": ("exec 5< f", "touch -d @5 f", "rm f"),
