@@ -259,8 +259,8 @@ class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
     *listed*: a directory. The answer is `timed_out` while only a part of its new names is added; if *is_awaited*, the
     publisher adds more first.
     *is_claim*: the answer says whether the store differs from the mount at the only path.
-    *unread*: a key, and the mtime of its version, which the job replaces after reading an earlier one.
-    *updated*: a key to compare before each of its uploads. The last two fields describe it, as in
+    *unread*: a key, and the mtime of its version, which the job replaces without having read it.
+    *updated*: a key to compare before each of its uploads. The last three fields describe it, as in
     fs.storage.directory.updated_files.
     """
 
@@ -272,6 +272,7 @@ class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
     updated: str = ""
     is_certain: bool = False
     base: tuple[int, int] | None = None
+    locks: tuple[str, ...] = ()
 
 
 class FollowRequest(Request[answers.Answer], tag="follow"):

@@ -1,7 +1,7 @@
 """Finds the transactions of other programs that were running during the upload of an updated file.
 
-An upload cannot know every kind of lock, and a directory has no conditional rename. So it watches the file for as long
-as a transaction may take. The other job then either writes to the replaced file, or overwrites the uploaded one.
+An upload cannot know every kind of lock, and a directory has no conditional rename. So it watches the file until the
+job changes it again, or ends. The other job either writes to the replaced file, or overwrites the uploaded one.
 
 Invariant: the version that has lost its name is kept under a hidden one.
 """
@@ -9,20 +9,23 @@ Invariant: the version that has lost its name is kept under a hidden one.
 import contextlib
 import logging
 import os
+import re
 import secrets
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from fs.storage.directory.outside_changes import NAME_BYTES
 from fs.storage.directory.tree import Tree, descriptor, last_name, parent_of
+from fs.syscalls import close_outside_loop
 
 log = logging.getLogger("ckptfs.upload")
 
 TRANSACTION_S = 5.0  # from a read to the change that builds on it
+MAX_PAUSE_S = 60.0  # between two looks at a watched file
 HEAD_BYTES = 1 << 20
 MAX_WATCHED = 64  # at a time; each keeps two files open
 
@@ -40,38 +43,56 @@ class Crossing(NamedTuple):
     at_s: float
 
 
-class _Contents(NamedTuple):
-    """A file as it was at one moment. *fd* stays open."""
+class _KeptOpen:
+    """Closes *fd* when nothing refers to it any more."""
 
-    fd: int
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+
+    def __del__(self) -> None:
+        close_outside_loop(self.fd)
+
+
+class _Contents(NamedTuple):
+    """A file as it was at one moment."""
+
+    file: _KeptOpen
     status: os.stat_result
     head: bytes
 
     @classmethod
-    def of(cls, fd: int) -> _Contents:
-        with open(f"/proc/self/fd/{fd}", "rb") as file:  # this makes NFS ask its server
-            return cls(fd, os.fstat(file.fileno()), file.read(HEAD_BYTES))
+    def of(cls, file: _KeptOpen) -> _Contents:
+        with open(f"/proc/self/fd/{file.fd}", "rb") as again:  # this makes NFS ask its server
+            return cls(file, os.fstat(again.fileno()), again.read(HEAD_BYTES))
 
     @property
     def is_whole(self) -> bool:
         return self.status.st_size <= len(self.head)
 
+    def is_unlinked(self) -> bool:
+        with contextlib.suppress(OSError):
+            return not os.fstat(self.file.fd).st_nlink
+        return False
+
     def is_written(self) -> bool:
-        now = _Contents.of(self.fd)
+        now = _Contents.of(self.file)
         if (now.status.st_size, now.head) != (self.status.st_size, self.head):
             return True
         return not self.is_whole and now.status.st_mtime_ns != self.status.st_mtime_ns
 
     def pieces(self) -> Iterator[bytes]:
         offset = 0
-        while piece := os.pread(self.fd, HEAD_BYTES, offset):
+        while piece := os.pread(self.file.fd, HEAD_BYTES, offset):
             yield piece
             offset += len(piece)
 
 
 @dataclass(eq=False)
 class _Watch:
-    """The files that an upload has replaced and stored. For the other fields, see `CrossedUpdates.upload`."""
+    """The files that an upload has replaced and stored. For the other fields, see `CrossedUpdates.upload`.
+
+    *before*: the head of the replaced file. *is_late*: the first TRANSACTION_S are over.
+    """
 
     key: str
     is_edited: bool
@@ -79,7 +100,25 @@ class _Watch:
     etag: str = ""
     old: _Contents | None = None
     new: _Contents | None = None
-    files: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    before: bytes = b""
+    is_late: bool = False
+
+    def is_part_of(self, new: _Contents, now: _Contents) -> bool:
+        """Returns whether another program's version *now* has evidently built on the uploaded one."""
+        is_same_file = now.status.st_ino == new.status.st_ino
+        if is_same_file and self.is_edited:
+            return True
+        if now.head == new.head:  # `touch` against a purge, or both sides have counted from 5 to 6
+            return self.is_late and is_same_file and now.status.st_size == new.status.st_size
+        if new.is_whole and now.head.startswith(new.head):
+            return True
+        # A user has edited config.yaml an hour later, and has left the words that the job had changed.
+        before, ours, theirs = (
+            Counter(re.findall(rb"\w+", head)) for head in (self.before, new.head, now.head)
+        )
+        changed = [word for word in before | ours if before[word] != ours[word]]
+        is_provable = bool(changed) or new.is_whole
+        return self.is_late and is_provable and all(theirs[one] != before[one] for one in changed)
 
 
 class CrossedUpdates:
@@ -105,26 +144,21 @@ class CrossedUpdates:
         *is_foreign* returns whether another job has changed the key since it had an ETag. *is_edited*: a program reads
         the file through the descriptor that it writes to.
         """
-        if len(self._watches) >= MAX_WATCHED:
-            return send()
-        watch = _Watch(key, is_edited, is_foreign)
-        with contextlib.ExitStack() as files:
-            old = self._open(key, files)
-            watch.etag = send()
-            if key in self._tree.forks:
-                return watch.etag
-            watch.new = new = self._open(key, files)
-            if old and new and old.status.st_nlink == 1 and old.status.st_ino != new.status.st_ino:
-                watch.old = old
-            if is_foreign(watch.etag):  # even before it could be read
-                self._fork(key)
-                watch.new, watch.etag = None, send()
-            watch.files = files.pop_all()
-        timer = threading.Timer(TRANSACTION_S, self._end, [watch])
-        timer.daemon = True
+        watch, old = _Watch(key, is_edited, is_foreign), self._open(key)
+        watch.etag = send()
+        if key in self._tree.forks:
+            return watch.etag
+        watch.new = new = self._open(key)
+        watch.before = old.head if old else b""
+        if old and new and old.status.st_nlink == 1 and old.status.st_ino != new.status.st_ino:
+            watch.old = old
+        if is_foreign(watch.etag):  # even before it could be read
+            self._fork(key)
+            watch.new, watch.etag = None, send()
         with self._judging:
-            timer.start()
-            self._watches[watch] = timer
+            if len(self._watches) >= MAX_WATCHED:  # first those that have only a replaced file left
+                self._end(min(self._watches, key=lambda one: one.new is not None))
+            self._look_after(watch, TRANSACTION_S)
         return watch.etag
 
     def before_change(self, key: str) -> None:
@@ -133,40 +167,68 @@ class CrossedUpdates:
             if watch.key == key:
                 with self._judging:
                     self._judge_new(watch)
+                    watch.new = None
 
     def wait_found(self) -> list[Crossing]:
-        """Waits for the end of all watches, and returns their results."""
+        """Waits until each upload is TRANSACTION_S old, judges all, and returns the results."""
         until_s = time.monotonic() + 1.5 * TRANSACTION_S  # the store may hang
-        for timer in list(self._watches.values()):
-            timer.join(max(0.0, until_s - time.monotonic()))
+        for watch, timer in list(self._watches.items()):
+            if not watch.is_late:
+                timer.join(max(0.0, until_s - time.monotonic()))
+        (last_look := threading.Thread(target=self._end_all, daemon=True)).start()
+        last_look.join(TRANSACTION_S)
         return list(self._found)
 
-    def _open(self, key: str, files: contextlib.ExitStack) -> _Contents | None:
-        with contextlib.suppress(OSError), self._tree.entry(key) as path:
-            return _Contents.of(files.enter_context(descriptor(path)))
+    def _end_all(self) -> None:
+        with self._judging:
+            for watch in list(self._watches):
+                self._end(watch)
+
+    def _open(self, key: str) -> _Contents | None:
+        with contextlib.suppress(OSError), self._tree.entry(key) as path, descriptor(path) as fd:
+            return _Contents.of(_KeptOpen(os.dup(fd)))
         return None
 
+    def _look_after(self, watch: _Watch, pause_s: float) -> None:
+        self._watches[watch] = timer = threading.Timer(pause_s, self._look, [watch, pause_s])
+        timer.daemon = True
+        timer.start()
+
+    def _look(self, watch: _Watch, pause_s: float) -> None:
+        with self._judging:
+            if watch not in self._watches:
+                return
+            self._judge(watch)
+            watch.is_late = True
+            # An open file takes room, and on NFS a name. There, a write to the replaced file gives ESTALE.
+            if watch.old and not (watch.old.is_whole and watch.old.is_unlinked()):
+                watch.old = None
+            if watch.new and watch.new.is_whole:
+                watch.new = watch.new._replace(file=_KeptOpen(-1))
+            if watch.old or watch.new:
+                self._look_after(watch, min(2 * pause_s, MAX_PAUSE_S))
+            else:
+                del self._watches[watch]
+
     def _end(self, watch: _Watch) -> None:
-        with self._judging, watch.files:
-            watch.files.callback(self._watches.pop, watch)
-            self._judge_new(watch)
-            with contextlib.suppress(OSError):  # after ESTALE, the other job has got one too
-                if (old := watch.old) is not None and old.is_written():
-                    kept = self._keep(watch.key, old.status, old.pieces())
-                    self._found.append(Crossing(watch.key, False, kept, time.time()))
+        self._watches.pop(watch).cancel()
+        self._judge(watch)
+
+    def _judge(self, watch: _Watch) -> None:
+        self._judge_new(watch)
+        with contextlib.suppress(OSError):  # after ESTALE, the other job has got one too
+            if (old := watch.old) is not None and old.is_written():
+                watch.old, kept = None, self._keep(watch.key, old.status, old.pieces())
+                self._found.append(Crossing(watch.key, False, kept, time.time()))
 
     def _judge_new(self, watch: _Watch) -> None:
-        new, watch.new = watch.new, None
-        if new is None or not watch.is_foreign(watch.etag):
+        if (new := watch.new) is None or not watch.is_foreign(watch.etag):
             return
-        with contextlib.ExitStack() as files:
-            if (now := self._open(watch.key, files)) is None:
-                return
-        is_same_file = now.status.st_ino == new.status.st_ino
-        if (is_same_file and watch.is_edited) or (new.is_whole and now.head.startswith(new.head)):
-            return  # the other job has built on it
+        watch.new = None
+        if (now := self._open(watch.key)) is None or watch.is_part_of(new, now):
+            return
         kept = ""
-        if new.is_whole or not is_same_file:
+        if new.is_whole or now.status.st_ino != new.status.st_ino:
             kept = self._keep(
                 watch.key, new.status, iter([new.head]) if new.is_whole else new.pieces()
             )

@@ -18,7 +18,7 @@ import struct
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import xxhash
@@ -38,7 +38,7 @@ from fs.storage.directory.tree import Tree, descriptor, last_name
 SHARED_MEMORY, LOCK = "-shm", ".lock"
 SUFFIXES = ("", "-journal", "-wal", ".wal", SHARED_MEMORY, LOCK)
 RECENT_S = 60.0  # the mount may not have followed a change of this age
-MAX_FILES = 16_384
+MAX_FILES, MAX_LOCKS = 16_384, 8
 _WHOLE_FILE = struct.Struct("h30x")  # struct flock
 
 
@@ -54,7 +54,10 @@ def belongs_to_fork(database: str, key: str, etag: str) -> bool:
 
 @dataclass
 class UpdatedFile:
-    """*is_certain*: otherwise the job has only read it just before. *base*: the `fingerprint` at an open."""
+    """*is_certain*: otherwise the job has only read it just before. *base*: the `fingerprint` at an open.
+
+    *locks*: the keys of small files that were open during an update. The job may lock one of them.
+    """
 
     key: str
     since_s: float
@@ -62,6 +65,7 @@ class UpdatedFile:
     is_certain: bool = False
     has_commits: bool = False
     base: tuple[int, int] | None = None
+    locks: tuple[str, ...] = ()
     uploading: threading.Lock = field(default_factory=threading.Lock)
 
     def may_commit_after(self, stored_ns: int) -> bool:
@@ -73,7 +77,7 @@ class UpdatedFile:
 class UpdatedFiles:
     """The files in *tree* that a job updates. A file that cannot be read gives no evidence.
 
-    `unread`: by key, the mtime of a version that the job replaces after reading an earlier one.
+    `unread`: by key, the mtime of a version that the job replaces without having read it.
     """
 
     def __init__(self, tree: Tree) -> None:
@@ -84,11 +88,14 @@ class UpdatedFiles:
 
     # these do not block
 
-    def note(self, key: str, base: tuple[int, int] | None, *, is_certain: bool) -> None:
+    def note(
+        self, key: str, base: tuple[int, int] | None, locks: Sequence[str] = (), *, is_certain: bool
+    ) -> None:
         file = self._files.setdefault(key, UpdatedFile(key, time.time() - RECENT_S))
         file.noted_s = time.time()
         file.is_certain |= is_certain
         file.base = base or file.base
+        file.locks = tuple(dict.fromkeys((*locks, *file.locks)))[:MAX_LOCKS]
         self._files.move_to_end(key)
         if len(self._files) > MAX_FILES:
             self._files.popitem(last=False)
@@ -123,14 +130,14 @@ class UpdatedFiles:
     # these do
 
     @contextlib.contextmanager
-    def locked(self, key: str) -> Iterator[bool]:
+    def locked(self, file: UpdatedFile) -> Iterator[bool]:
         """Takes the locks of a reader. Yields False if another program writes, or has the write-ahead log open."""
         with contextlib.ExitStack() as stack:
-            is_free = True
-            for suffix in (LOCK, "", SHARED_MEMORY):
-                with contextlib.suppress(OSError), self._tree.entry(key + suffix) as path:
+            is_free, shared = True, file.key + SHARED_MEMORY
+            for key in (*file.locks, file.key + LOCK, file.key, shared):
+                with contextlib.suppress(OSError), self._tree.entry(key) as path:
                     fd = stack.enter_context(descriptor(path))
-                    is_free &= _has_no_lock(fd) if suffix == SHARED_MEMORY else _try_read_lock(fd)
+                    is_free &= _has_no_lock(fd) if key == shared else _try_read_lock(fd)
             yield is_free
 
     def read_head(self, key: str, size_bytes: int = HEAD_BYTES) -> bytes:

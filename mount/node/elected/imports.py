@@ -53,7 +53,9 @@ async def compare(node: Node, request: CompareRequest, job: Job) -> ImportAnswer
     """Follows the changes of other programs at some paths."""
     if isinstance(watch := node.store_watch, CoveredWatch):
         if request.updated and (updates := updates_of(node.store)):
-            updates.note(request.updated, request.base, is_certain=request.is_certain)
+            updates.note(
+                request.updated, request.base, request.locks, is_certain=request.is_certain
+            )
         if request.unread and (updates := updates_of(node.store)):
             updates.note_unread(*request.unread)
         if request.is_awaited:

@@ -3,20 +3,24 @@
 The worker sees neither the locks of a single mount, nor whether a file serves as one. So it goes by these signs:
 - A file that is opened for reading and writing, and keeps its contents, is a database.
 - A file that is read, appended to and synced is a journal.
-- A file that is overwritten or replaced right after a read may be a counter or a list of results. Long after a
-  read, a newer version of another program that the job has not read is kept.
+- A file that is overwritten or replaced right after a read may be a counter or a list of results.
+- A small file that is open during an update may be its lock. Beside an empty one, the read may be long ago.
+
+A version that another program has written during the job is kept if this node replaces it without having read it.
 """
 
 import contextlib
 import os
+import time
 from collections import OrderedDict, deque
 from typing import NamedTuple
 
 import trio
 
-from fs.checkpoints.kinds import POINTER, WEIGHTS, kind_of
+from fs.checkpoints.kinds import LOG, NOTE_BYTES, POINTER, WEIGHTS, kind_of
 from fs.storage.directory.crossed_updates import HEAD_BYTES, TRANSACTION_S
-from fs.storage.directory.updated_files import MAX_FILES, fingerprint
+from fs.storage.directory.updated_files import MAX_FILES, MAX_LOCKS, fingerprint
+from fs.storage.object_metadata import key_bytes
 from fs.types import Attr
 from mount.node.commands.job import outcome_of
 from mount.node.coordinator import Coordinator
@@ -26,6 +30,7 @@ from mount.protocol.requests import CompareRequest
 
 TELL_S = 1.0
 MAX_DATABASES = 8
+LOCK_KEY_BYTES = 300  # so that the request fits into a message between nodes
 _KIND = os.O_ACCMODE | os.O_TRUNC | os.O_APPEND | os.O_EXCL
 
 
@@ -47,6 +52,7 @@ class StoreUpdates:
     def __init__(self, core: Core, coordinator: Coordinator) -> None:
         self._core = core
         self._coordinator = coordinator
+        self._began_ns = time.time_ns()
         self._reads: OrderedDict[str, _Read] = OrderedDict()
         self._told: OrderedDict[str, _Announced] = OrderedDict()
         self.databases: deque[str] = deque(maxlen=MAX_DATABASES)  # also if their open has failed
@@ -74,20 +80,29 @@ class StoreUpdates:
             for key in filter(self._may_build_on_read, self._core.paths.current_keys(ino)):
                 self._reads[key] = self._reads[key]._replace(is_rewritten=True)
             for key in self._core.paths.current_keys(ino):
-                await self._tell_if_unread(key, self._core.index.attr(ino))
+                if flags & os.O_TRUNC or key in self._reads:
+                    await self._tell_if_unread(key, self._core.index.attr(ino))
 
     async def _tell_if_unread(self, key: str, now: Attr | None) -> None:
         """Precedes the replacement of a file. The publisher knows whether its version is another program's."""
-        read = self._reads.get(key)
-        if read is None or read.version is None or now is None:
+        if now is None or not now.size:
             return
-        self._reads[key] = read._replace(version=None)
-        if read.version != (now.ino, now.version) and kind_of(key) not in (WEIGHTS, POINTER):
+        if (read := self._reads.get(key)) and read.version is not None:
+            self._reads[key] = read._replace(version=None)
+            is_unread = read.version != (now.ino, now.version)
+        else:  # the job has found the file missing, or has read it on another node
+            is_unread = not now.cached and now.mtime_ns > self._began_ns
+        if is_unread and kind_of(key) not in (WEIGHTS, POINTER):
             await self._send(CompareRequest([], unread=(key, now.mtime_ns)))
 
     def _may_build_on_read(self, key: str) -> bool:
         # a job resumes, and saves at once
-        return self._was_just_read(key) and kind_of(key) not in (WEIGHTS, POINTER)
+        if (read := self._reads.get(key)) is None or kind_of(key) in (WEIGHTS, POINTER):
+            return False
+        others = self._possible_locks(0) if read.version and not self._was_just_read(key) else ()
+        if any(other != key and kind_of(other) is not LOG for other in others):
+            self._reads[key] = read._replace(at_s=trio.current_time())
+        return self._was_just_read(key)
 
     async def after_open(self, ino: int, flags: int) -> None:
         for key in self._core.paths.current_keys(ino):
@@ -152,7 +167,15 @@ class StoreUpdates:
         self._told[key] = _Announced(now_s, is_certain)
         if len(self._told) > MAX_FILES:
             self._told.popitem(last=False)
-        await self._send(CompareRequest([], updated=key, is_certain=is_certain, base=base))
+        request = CompareRequest([], updated=key, is_certain=is_certain, base=base)
+        request.locks = self._possible_locks(NOTE_BYTES)
+        await self._send(request)
+
+    def _possible_locks(self, max_bytes: int) -> tuple[str, ...]:
+        sizes = sorted((self._size_of(ino), ino) for ino in self._core.open_files.open_inodes())
+        small = [ino for size, ino in sizes[:MAX_LOCKS] if size <= max_bytes]
+        keys = (key for ino in small for key in self._core.paths.current_keys(ino)[:1])
+        return tuple(key for key in keys if key_bytes(key) <= LOCK_KEY_BYTES)
 
     async def _send(self, request: CompareRequest) -> None:
         with trio.move_on_after(TELL_S):

@@ -213,8 +213,11 @@ class Switch:
 
     def may_move(self, key: str) -> bool:
         updates = updates_of(self.transfer.store)
-        if updates and (file := updates.find(key)) and (file.is_certain or updates.fork_of(key)):
-            return False  # its upload looks for the commits of other jobs
+        if updates and (file := updates.find(key)):
+            old = self._objects.get(key) if self.transfer.paths.find(key) else None
+            is_updated = old is not None and file.may_commit_after(old.mtime_ns)
+            if is_updated or file.is_certain or updates.fork_of(key):
+                return False  # its upload looks for the commits of other jobs
         if replaces_unread(updates, self._objects.get(key)):
             return False  # its upload keeps the version of another program
         return key not in self.unmovable and not self._objects.is_unsure(key)

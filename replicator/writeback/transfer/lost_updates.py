@@ -76,7 +76,7 @@ class UpdateCheck:
         file, updates = self._file, self._updates
         with file.uploading:
             for _ in range(0 if updates.fork_of(file.key) else LOCK_TRIES):
-                with updates.locked(file.key) as is_free:
+                with updates.locked(file) as is_free:
                     if self._has_other_commits():
                         break
                     if is_free and not self._has_lock_link():

@@ -153,7 +153,8 @@ class ObjectWriter:
         data, meta, digests = await self.describe(key, attr, data)
         wanted = StoredObject.of_version(key, attr, version.names)
         extend = None
-        if (offset := self.append_offset(key, attr)) is not None:
+        # An empty file keeps its inode too, because other programs may lock it.
+        if (offset := self.append_offset(key, attr, any_kind=not attr.size)) is not None:
             lines = NewLines(offset, data[max(0, offset - COMPARED_BYTES) : offset], data[offset:])
             extend = self._extension(key, attr, lines, meta)
 
@@ -204,7 +205,7 @@ class ObjectWriter:
             data, digests = await self._intact_contents(key, attr, data)
         return data, metadata_of(attr, digests, data if stat.S_ISLNK(attr.mode) else None), digests
 
-    def append_offset(self, key: str, attr: Attr) -> int | None:
+    def append_offset(self, key: str, attr: Attr, *, any_kind: bool = False) -> int | None:
         """Returns the size of an output's object, if the store may need only the bytes after it."""
         transfer = self._transfer
         if as_directory(transfer.store) is None or key in self._rewritten:
@@ -213,7 +214,7 @@ class ObjectWriter:
         if old is None or not stat.S_ISREG(attr.mode):
             return None
         use = usage_of(transfer.index, attr.ino) if old.size < attr.size else FileUse.NONE
-        if kind_of(key, use=use) not in BESIDE_SAVES:
+        if not any_kind and kind_of(key, use=use) not in BESIDE_SAVES:
             return None
         # each merge of two nodes' lines takes a new node id, and old ones are forgotten
         number = node_ids.ino(attr.ino)

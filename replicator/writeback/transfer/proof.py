@@ -238,7 +238,9 @@ class GuardedChange:
                 self._report(NOT_DELETED)
                 return ""
             elif directory and directory.is_covered and self._is_saved:
-                self._report(OVERWRITTEN, directory.keep_beside(self._key))
+                # both sides have opened a lock file with O_TRUNC
+                if info.size or self._known[-1].record.size or not self._is_in_place:
+                    self._report(OVERWRITTEN, directory.keep_beside(self._key))
                 self._expect = info.etag
             else:
                 raise StoreRefused(

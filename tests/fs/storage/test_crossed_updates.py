@@ -29,12 +29,55 @@ def test_an_upload_that_another_replaces_is_reported(tmp_path, monkeypatch, riva
     crossed.upload("study", send, lambda etag: store.head("study").etag != etag, is_edited=True)
     if rival == "later":
         store.put("study", b"b" * size, {})
-    for timer in timers:
+    for timer in timers[:]:
         timer.function(*timer.args)
     assert [one.is_own for one in crossed.wait_found()] == ([True] if rival == "later" else [])
     assert bool(store.updates.fork_of("study")) == (rival == "at once")
     kept = [path.read_bytes() for path in tmp_path.glob(".study.conflict-*")]
     assert kept == ([b"a" * size] if rival != "none" else [])
+
+
+def overwrite(text):
+    def change(path, _):
+        path.write_bytes(text)
+        os.utime(path, (5, 5))
+
+    return change
+
+
+OLD, OURS = b"epoch: 5, rate: 1", b"epoch: 6, rate: 1"
+RIVALS = {  # what it does, and the version that is kept after an early and after a late change
+    "stale": (overwrite(b"epoch: 5, rate: 2"), OURS, OURS),
+    "stale rename": (lambda path, _: rename_into_place(path, OURS), OURS, OURS),
+    "same count, or touch": (overwrite(OURS), OURS, None),
+    "edit": (overwrite(b"epoch: 6, rate: 2"), OURS, None),
+    "append": (overwrite(OURS + b"\n"), None, None),
+    "old descriptor": (lambda _, old: old.write(b"!"), OLD + b"!", OLD + b"!"),
+    "removal": (lambda path, _: path.unlink(), None, None),
+}
+
+
+@pytest.mark.parametrize("looks_before", [0, 3])
+@pytest.mark.parametrize("rival", RIVALS)
+def test_upload_is_watched_until_the_job_ends(tmp_path, monkeypatch, rival, looks_before):
+    store, timers, path = DirectoryStore(str(tmp_path)), [], tmp_path / "state"
+    monkeypatch.setattr(crossed_updates.threading.Timer, "start", lambda one: timers.append(one))
+    monkeypatch.setattr(crossed_updates.threading.Timer, "join", lambda *_: None)
+    change, *kept = RIVALS[rival]
+    path.write_bytes(OLD)
+    with path.open("ab", buffering=0) as old:
+        store.updates.crossed.upload(
+            "state",
+            lambda: store.put("state", OURS, {}),
+            lambda etag: path.exists() and store.head("state").etag != etag,
+            is_edited=False,
+        )
+        for _ in range(looks_before):
+            timers[-1].function(*timers[-1].args)
+        change(path, old)
+    expected = list(filter(None, [kept[looks_before > 0]]))
+    assert len(store.updates.crossed.wait_found()) == len(expected)
+    assert [one.read_bytes() for one in tmp_path.glob(".state.conflict-*")] == expected
 
 
 def rename_into_place(path, text):

@@ -269,30 +269,39 @@ def test_version_that_arrives_between_a_read_and_a_write_is_kept(site, nodes):
     for task in tasks:
         task.wait()
     kept = {path.name.split(".")[1]: path for path in site.store.glob(".*.conflict-*")}
-    assert sorted(kept) == ["renamed", "rewritten"]
+    assert sorted(kept) == ["never-read", "renamed", "rewritten"]
     for path in kept.values():
         assert path.read_text() == "first\nother\n"
         assert path.name in "".join(task.output for task in tasks)
     assert bare(site.store, f"cat {names}") == "job\n" * 6
 
 
+LOCKED_UPDATES = {
+    "flock": "flock mutex sh -c 'old=$(cat count); echo $old job > count'",
+    "slow job": "flock mutex sh -c 'old=$(cat count); sleep 6; echo $old job > count'",
+    "truncated lock": "(flock 9; old=$(cat count); sync mutex; echo $old job > count) 9> mutex",
+    "stored, then renamed": "flock mutex sh -c 'echo $(cat count) job > new; sync new; mv new count'",
+}
+
+
 @long
-@pytest.mark.parametrize(
-    "where", ["bare", pytest.param("mount", marks=pytest.mark.xfail(strict=True, reason="no sign"))]
-)
-def test_slow_update_under_a_lock_of_another_name_undoes_none_of_the_job(site, where):
+@pytest.mark.parametrize("how", LOCKED_UPDATES)
+@pytest.mark.parametrize("where", ["bare", "mount"])
+def test_slow_update_under_a_lock_of_another_name_undoes_none_of_the_job(site, where, how):
     bare(site.store, "echo first > count; touch mutex")
-    update = "flock mutex sh -c 'old=$(cat count); echo $old job > count'"
-    with open(site.store / "mutex") as lock:
-        if where == "mount":
-            (task,) = start_on(site, "a", f"echo ready; await go; {update}")
+    update = LOCKED_UPDATES[how]
+    if where == "mount":
+        (task,) = start_on(site, "a", f"echo ready; await go; {update}")
+    with open(site.store / "mutex", "w" if "truncated" in how else "r") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         old = (site.store / "count").read_text()
         if where == "mount":
             site.flag("go")
-            task.wait()  # it outlasts the watch of its upload
+            failure_of([task])  # it outlasts the watch of its upload
         else:
             task = subprocess.Popen(["sh", "-c", update], cwd=site.store)
         (site.store / "count").write_text(f"{old} other")
+        assert os.path.samestat(os.fstat(lock.fileno()), (site.store / "mutex").stat())
     task.wait()
     assert any("job" in path.read_text() for path in site.store.glob("*count*"))
+    assert not list(site.store.glob(".mutex*"))
