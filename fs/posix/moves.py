@@ -41,7 +41,7 @@ class Moves:
 
     def __init__(self, index: Index, open_files: OpenFiles, callers: Callers) -> None:
         self.arriving: set[int] = set()  # open files whose closes wait
-        self.copied: OrderedDict[int, None] = OrderedDict()  # by a plain rsync
+        self.copied: OrderedDict[int, None] = OrderedDict()  # files with the time of an original
         self._index = index
         self._open_files = open_files
         self._callers = callers
@@ -78,10 +78,9 @@ class Moves:
         command = await self._callers.command_of(op)
         if not stat.S_ISREG(before.mode):
             return _is_mover(command)
-        if command[:1] == [b"rsync"]:
-            self.copied[before.ino] = None
-            if len(self.copied) > MAX_COPIES:
-                self.copied.popitem(last=False)
+        self.copied[before.ino] = None
+        if len(self.copied) > MAX_COPIES:
+            self.copied.popitem(last=False)
         is_inner_copy = (before.ino, before.size, mtime_ns) in self._inner_copies
         if is_inner_copy or not KEEPERS.isdisjoint(command[:1]):
             return False

@@ -136,13 +136,14 @@ def test_fsync_of_a_directory_stores_a_late_rename(mount, disk):
     assert (disk.path / "table").read_bytes() == DATA
 
 
-def test_rsync_removes_no_original_of_an_unstored_copy(mount, disk, tmp_path):
+@pytest.mark.parametrize("copier", ["rsync", "cp"])
+def test_rsync_removes_no_original_of_an_unstored_copy(mount, disk, tmp_path, copier):
     (old := tmp_path / "old").mkdir()
     (old / "results").write_bytes(DATA)
     assert os.listdir(mount.path) == []
     disk.go_offline()
     for _ in range(2):
-        subprocess.run(["rsync", "-a", old, mount.path], check=True, timeout=DEADLINE_S)
+        subprocess.run([copier, "-a", old, mount.path], check=True, timeout=DEADLINE_S)
     assert_waits_for_store(mount, disk, *MOVES[3], old, mount.path)
     assert os.listdir(old) == [] and (disk.path / "old/results").read_bytes() == DATA
 
