@@ -47,6 +47,7 @@ from replicator.saves.evidence.undoing import LastSaves
 from replicator.saves.evidence.unfilled import UnfilledFiles
 from replicator.saves.letting_go import let_go
 from replicator.saves.proofs import Proofs
+from replicator.saves.recovery.synced import has_new_syncs
 from replicator.saves.recovery_rules.comparison import (
     DUE_NS,
     DUE_SAVES,
@@ -90,8 +91,9 @@ class Reviewer:
         if series.early_parts and series.history.candidates() and series.changed_ns != changed_ns:
             series.wake_early_parts()
         await self._note_outlived(series)
-        note_begun_save(self._book, series)
-        note_divided_save(series, self.is_stored, self._site.writers())
+        if not await has_new_syncs(self._book, self._names, series):  # or a new mount undoes it
+            note_begun_save(self._book, series)
+            note_divided_save(series, self.is_stored, self._site.writers())
         await self._release_if_unused(series)
         await self._choose_targets(series)
         if self._store is not None:

@@ -28,6 +28,7 @@ from fs.checkpoints.records import (
     WholeSave,
     replace,
 )
+from fs.checkpoints.save import Evidence
 from fs.errors import CkptfsError
 from fs.metadata.paths import directory_of
 from fs.threads import in_slices
@@ -40,6 +41,7 @@ from replicator.saves.evidence.begun_saves import doubt_about_beginning, files_w
 from replicator.saves.evidence.companions import companion_ahead
 from replicator.saves.evidence.deaths import unknown_homes
 from replicator.saves.evidence.outputs import sparing_outputs
+from replicator.saves.recovery.synced import sparing_synced
 from replicator.saves.recovery_rules.by_names import Aftermath, plan_recovery
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
@@ -235,11 +237,7 @@ class Recoverer:
         if not decision.writes:
             if not decision.is_doubt:
                 return UndoRefusal(decision.reason, is_harmless=True)
-            command = self._rollback_before(series, _began_ns(decision.save))
-            if series.record.is_fixed and all(one.is_complete for one in series.history.saves[-1:]):
-                command = ""  # rank_0/ looks whole by itself, so it cannot be rolled back
-            way_back = command and f"; if it is unfinished, run {command} at the top of the mount"
-            return UndoRefusal(decision.reason + way_back)
+            return UndoRefusal(decision.reason + self._way_back(series, decision.save))
         if awaited := decision.job.awaited:
             refusal = UndoRefusal(
                 f"process {awaited[0].pid} ({awaited[0].name}) still runs", is_harmless=True
@@ -257,6 +255,10 @@ class Recoverer:
                 plan = await sparing_outputs(
                     self._book, self._names, series, decision, plan, self._reviewer.is_lost
                 )
+            if isinstance(plan, Restoration) and self._owes_syncs(decision):
+                plan = await sparing_synced(self._book, self._names, plan, self._reviewer.is_lost)
+                if isinstance(plan, UndoRefusal) and not plan.is_harmless:
+                    plan = plan._replace(reason=plan.reason + self._way_back(series, decision.save))
             if isinstance(plan := self._if_allowed(plan), Restoration):
                 return self._with_lost_saves(series, plan)
             refusal = plan
@@ -264,6 +266,21 @@ class Recoverer:
                 choices = self._choices(series, decision.save, refusal.key)
                 refusal = refusal._replace(reason=refusal.reason + choices)
         return refusal._replace(reason=f"{decision.reason}, but {refusal.reason}")
+
+    def _owes_syncs(self, decision: Decision) -> bool:
+        """Returns whether a job has lost a node in an undeclared save. The record of a killed mount has its ends."""
+        if decision.evidence is Evidence.DECLARED or any(one.ends for one in decision.job.saves):
+            return False
+        lost = (one for one in decision.job.writers if one.status == NODE_LOST)
+        recorded = filter(None, (self._book.writers.get(one.id) for one in lost))
+        return decision.is_loss or any(not one.ended_ns for one in recorded)
+
+    def _way_back(self, series: KeptSeries, save: Burst) -> str:
+        """Says how to return from a save that stays; "" if that is impossible."""
+        if series.record.is_fixed and all(one.is_complete for one in series.history.saves[-1:]):
+            return ""  # rank_0/ looks whole by itself, so it cannot be rolled back
+        command = self._rollback_before(series, _began_ns(save))
+        return command and f"; if it is unfinished, run {command} at the top of the mount"
 
     def _rollback_before(self, series: KeptSeries | None, at_ns: int) -> str:
         """Returns the command that brings back the last checkpoint before a time; "" if none is kept."""
@@ -343,6 +360,8 @@ class Recoverer:
             plan = self._unless_overtaken(series, plan)
             if not is_abandoned:
                 plan = await companion_ahead(series, self._names) or plan
+        elif lost and isinstance(plan, Restoration) and not is_requested:
+            plan = await sparing_synced(self._book, self._names, plan, reviewer.is_lost)
         if isinstance(plan, UndoRefusal) and plan.is_harmless and is_new_mount:
             return doubt_about_beginning(series) or plan
         if isinstance(plan, UndoRefusal) or not lost:
