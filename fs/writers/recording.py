@@ -42,6 +42,7 @@ class OpenEntries:
         self._entries: dict[int, EntryId] = {}
         self._edits: dict[int, dict[int, Write]] = {}  # by file and writer
         self._filling: set[int] = set()  # closed with holes, and perhaps still mapped
+        self._duplicated: set[int] = set()  # only their release shows that they are closed
         self._sparse: deque[tuple[int, str]] = deque(maxlen=SPARSE_ROLES)  # by writer
         self._reads: deque[tuple[Attr, int, str]] = deque(maxlen=TIMED_READS)
 
@@ -131,10 +132,18 @@ class OpenEntries:
         if is_by_death and self._end_unused(node, is_by_death=True):
             return
         # torch.from_file sizes a file, closes it, and then fills it through a mapping
-        if is_by_death or not self._is_unfilled(node):
+        if is_by_death or not (self._is_unfilled(node) or self._is_duplicated(node)):
             self._end(node, is_by_death=is_by_death)
         elif node in self._entries:
             self._filling.add(node)
+
+    def _is_duplicated(self, node: int) -> bool:
+        """Returns whether weights have had a close before their first byte, as in `cat > last.pt`."""
+        write = self.journal.get(self._entries[node]) if node in self._entries else None
+        if write and write.is_open and write.is_data:
+            stamp = self._open_files.stamp(node)
+            self._duplicated.update([node] if stamp and not stamp.size else ())
+        return node in self._duplicated
 
     def note_still_open(self, node: int) -> None:
         """Takes a close back. For `cat > last.pt`, a shell opens the file, duplicates the descriptor, and closes it."""
@@ -197,6 +206,7 @@ class OpenEntries:
 
     def _end(self, node: int, *, is_by_death: bool) -> None:
         self._filling.discard(node)
+        self._duplicated.discard(node)
         entry, attr = self._entries.get(node), self._index.attr(node)
         write = entry and self.journal.get(entry)
         if entry is None or write is None or attr is None:
@@ -216,6 +226,7 @@ class OpenEntries:
     def note_release(self, node: int, has_died: Callable[[Writer], bool]) -> None:
         """Notes that the last writer is done. A mapping, or another process, may have written since the close."""
         self._edits.pop(node, None)
+        self._duplicated.discard(node)
         if node not in self._entries or self._end_unused(node, is_by_death=False):
             return
         write, stamp = self.journal.get(self._entries[node]), self._open_files.stamp(node)

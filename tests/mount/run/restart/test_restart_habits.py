@@ -98,12 +98,7 @@ AT_ONCE = "exec 5> last.pt; echo torn >&5"
     [
         "(echo torn; await never) | dd bs=5 of=last.pt & until grep -q torn last.pt; do sleep 0.1; done",
         f"{AT_ONCE}; sleep 2",
-        pytest.param(
-            AT_ONCE,
-            marks=pytest.mark.xfail(
-                strict=True, reason="a closed duplicate shows only after 0.2 s"
-            ),
-        ),
+        AT_ONCE,
     ],
 )
 def test_rescued_file_is_the_whole_save(site, torn, monkeypatch):
