@@ -137,6 +137,18 @@ class KnownWriters:
                 editors.setdefault(ino, []).append(writer)
         return editors
 
+    def editors_of(self, file: SavedFile, until_ns: int) -> list[Writer]:
+        """Returns the processes that have changed a version in place, or have read its key and replaced it once."""
+
+        def is_editor(writer: Writer) -> bool:
+            writes = (one for one in writer.writes if one.key == file.key)
+            times_ns = [one.began_ns for one in writes if one.kind in (Kind.FILE, Kind.MOVE)]
+            is_once = len(times_ns) == 1 and file.mtime_ns < times_ns[0] < until_ns
+            is_in_place = (file.ino, file.mtime_ns) in writer.changed
+            return is_in_place or (is_once and file.key in writer.loaded)
+
+        return list(filter(is_editor, self._all(self._rows)))
+
     def last_write(self, ino: InodeNumber) -> Write | None:
         """Returns the entry of the process that has created or truncated an inode last."""
         return max(self._entries(ino, Kind.FILE), key=lambda write: write.began_ns, default=None)

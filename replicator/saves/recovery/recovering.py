@@ -255,6 +255,8 @@ class Recoverer:
                 plan = await sparing_outputs(
                     self._book, self._names, series, decision, plan, self._reviewer.is_lost
                 )
+            if isinstance(plan, Restoration) and (edit := self._lost_edit(decision, plan)):
+                plan = UndoRefusal(edit + self._way_back(series, decision.save), is_final=True)
             if isinstance(plan, Restoration) and self._owes_syncs(decision):
                 plan = await sparing_synced(self._book, self._names, plan, self._reviewer.is_lost)
                 if isinstance(plan, UndoRefusal) and not plan.is_harmless:
@@ -266,6 +268,18 @@ class Recoverer:
                 choices = self._choices(series, decision.save, refusal.key)
                 refusal = refusal._replace(reason=refusal.reason + choices)
         return refusal._replace(reason=f"{decision.reason}, but {refusal.reason}")
+
+    def _lost_edit(self, decision: Decision, plan: Restoration) -> str:
+        """Says which file would return without an edit that the job has overwritten; "" if none would."""
+        own = {one.id for one in (*decision.job.writers, *decision.job.helpers)}
+        replaced_ns = {one.key: one.replaced_ns or 0 for one in reversed(decision.writes)}
+        older = [old for old, _ in plan.restored if old.mtime_ns < replaced_ns.get(old.key, 0)]
+        for old in older[:MAX_LISTED]:
+            for editor in self._book.writers.editors_of(old, _began_ns(decision.save)):
+                is_finished = editor.has_ended_well or self._reviewer.deaths.is_running(editor)
+                if is_finished and editor.id not in own:
+                    return f"{old.key} would return without the edit of process {editor.pid} ({editor.name})"
+        return ""
 
     def _owes_syncs(self, decision: Decision) -> bool:
         """Returns whether a job has lost a node in an undeclared save. The record of a killed mount has its ends."""

@@ -5,6 +5,7 @@ import trio
 
 from mount.node.warnings import keeper_warnings
 from tests.cluster.simulation.ledger import tree_of
+from tests.cluster.simulation.stories import Story, saves
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import PEERS, VirtualEtcd
 from tests.support.virtual.writer import Process
@@ -90,6 +91,23 @@ def test_an_edit_of_a_file_that_the_broken_save_has_not_reached_stays(fault):
         assert await tree_soon(cluster) == before
 
     run(story)
+
+
+EDITS = {
+    "a second one": "<a.pt a.pt !0 20s <a.pt a.pt !0",
+    "in a notebook": "1:<a.pt 1:a.pt",
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_no_save_returns_without_an_edit_that_the_job_has_overwritten(edit):
+    async def story(cluster):
+        job = Story(cluster, await cluster.add())
+        await job.play(f"{saves('a.pt b.pt state.json')} !0 5s {EDITS[edit]} 5s")
+        await job.check("<a.pt <b.pt 3s a.pt b.pt... 1s !kill")
+        assert any("run/a.pt would return without the edit" in line for line in cluster.log)
+
+    run(story, cluster="", has_store=True)
 
 
 def test_a_half_deleted_save_returns_although_a_writer_had_ended_before_it_was_complete():
