@@ -2,7 +2,6 @@
 
 Invariants:
 - A job that runs has looked into its directory before, so it never waits here again.
-- The waits of a process count together, so its limit holds for all directories.
 - The ranks of a job share one wait, also if the kernel lets them look only in turns, as for mkdir(2). A process that
   is younger than that wait does not share it: it may have replaced a job that has died since.
 """
@@ -16,22 +15,20 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.paths import ObjectKeys
 
 MAX_REMEMBERED = 16_384
-COUNTED_S, FORGOTTEN_S = 0.5, 60.0  # shorter waits do not count, nor do those this long ago
 SHARED_S = 0.25  # an answer is shared for as long as it has taken, but no longer than this
 
 
 class FirstLooks:
-    """*wait* returns when no recovery is pending. It gets the key of a directory, and the seconds already waited."""
+    """*wait* returns when no recovery is pending. It gets the key of a directory."""
 
     def __init__(
-        self, calls: PendingCalls, paths: ObjectKeys, wait: Callable[[str, float], Awaitable[None]]
+        self, calls: PendingCalls, paths: ObjectKeys, wait: Callable[[str], Awaitable[None]]
     ) -> None:
         self._calls = calls
         self._paths = paths
         self._wait = wait
         self._processes: dict[int, int] = {}  # by thread
         self._seen: dict[tuple[int, int], None] = {}  # process and directory
-        self._waited: dict[int, tuple[float, float]] = {}  # by process: how long, and until when
         self._waiting: dict[int, trio.Event] = {}
         # by directory: when its last wait began, and until when it is shared
         self._answered: dict[int, tuple[float, float]] = {}
@@ -44,7 +41,7 @@ class FirstLooks:
             return  # it is in another PID namespace
         _remember(self._processes, thread, process)
         if (process, directory) not in self._seen and not self._shares_answer(process, directory):
-            await self._wait_within_limit(process, directory)
+            await self._until_recovered(directory)
         _remember(self._seen, (process, directory), None)
 
     def must_look_again(self, request: int, *, may_be_stale: bool) -> bool:
@@ -52,31 +49,22 @@ class FirstLooks:
         thread = self._calls.pid_of(request)
         return may_be_stale and thread != 0 and not self._calls.is_repeated(request)
 
-    async def _wait_within_limit(self, process: int, directory: int) -> None:
-        began_s = trio.current_time()
-        waited_s, until_s = self._waited.get(process, (0.0, began_s))
-        if not waited_s or began_s > until_s + FORGOTTEN_S:
-            waited_s = 0.0
-            await self._until_recovered(directory)
-        elif (key := self._paths.prefix(directory)) is not None:
-            await self._wait(key, waited_s)  # others must not share a wait that ends early
-        if (now_s := trio.current_time()) > began_s + COUNTED_S:
-            _remember(self._waited, process, (waited_s + now_s - began_s, now_s))
-
     def _shares_answer(self, process: int, directory: int) -> bool:
         now_s = trio.current_time()
         began_s, until_s = self._answered.get(directory, (now_s, now_s))
         return now_s < until_s and age_s(process) > now_s - began_s
 
     async def _until_recovered(self, directory: int) -> None:
-        if directory in self._waiting:
+        while directory in self._waiting:
+            before = self._answered.get(directory)
             await self._waiting[directory].wait()
-            return
+            if self._answered.get(directory) is not before:
+                return  # otherwise a signal or an error has ended that wait
         if (key := self._paths.prefix(directory)) is None:
             return
         self._waiting[directory], began_s = trio.Event(), trio.current_time()
         try:
-            await self._wait(key, 0.0)
+            await self._wait(key)
             now_s = trio.current_time()
             _remember(self._answered, directory, (began_s, now_s + min(now_s - began_s, SHARED_S)))
         finally:

@@ -1,13 +1,13 @@
 """The keeper, as each node sees it: its notes, the open writers, and the waits for its recoveries.
 
-Invariant: nothing waits for a keeper that cannot be reached for longer than its own time limit. That limit begins
-anew after an outage of etcd, and in a job also after a pause of a node or the store.
+Invariant: a process that looks into a directory waits until no recovery is pending there, however long that takes.
+Commands and the start of a mount have time limits.
 """
 
 import contextlib
+import errno
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,6 +18,7 @@ from fs.checkpoints.aside import is_aside
 from fs.checkpoints.kinds import LOG, OF_SAVE, kind_of
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import Editor, KeeperNotes, OpenWriter
+from fs.errors import FsError
 from fs.metadata.bucket_entries import path_of_key
 from fs.metadata.paths import directory_of
 from fs.safety_times import DEAD_AFTER_S
@@ -28,7 +29,7 @@ from mount.protocol.answers import AcceptAnswer, Answer
 from mount.protocol.commands import ACCEPT_S
 from mount.protocol.errors import CommandError
 from mount.protocol.requests import AcceptRequest, LookRequest, RecoveredRequest, Request
-from replicator.cluster.etcd import REQUEST_S, EtcdError
+from replicator.cluster.etcd import EtcdError
 from replicator.saves.keeper import Keeper
 
 if TYPE_CHECKING:
@@ -36,15 +37,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ckptfs.keeper")
 
-FOLLOW_S = 30.0  # a new single mount waits this long for the recovery of unfinished uploads
+FOLLOW_S = 30.0  # the longest wait of a command for a recovery on a single mount
 RECOVERY_LEASES, RECOVERY_MARGIN_S = 3, 10.0
 GRACE_LEASES = 1.5  # the lease of a dead node ends within one
 MARKS_S = PROGRESS_S = 2.0
 MARK_S = 0.5  # the mark of a closed file disappears within this time
-LOOK_S = DEAD_AFTER_S + 5.0  # for the verdict on a silent node, and the recovery
-# An election of etcd, beyond the time for which a request is repeated. One that was sent just before its end times out.
-ELECTION_S = 3.0 + REQUEST_S
-LOOK_PAUSE_S = 30.0  # after a look without an answer, none waits during this pause
+LOOK_S = DEAD_AFTER_S + 5.0  # the usual wait for the verdict on a silent node, and the recovery
 
 
 class Keeping:
@@ -65,10 +63,6 @@ class Keeping:
         self._recovery_s = FOLLOW_S  # the longest wait for one
         if cluster is not None:
             self._recovery_s = RECOVERY_LEASES * core.settings.lease_s + RECOVERY_MARGIN_S
-        # the lease of an elected node that has not answered a look, and the end of the pause
-        self._pause = 0, -math.inf
-        self._had_etcd, self._outage_s = True, -math.inf  # as looks have seen it
-        self._missed_s = -math.inf  # when one has last missed it
 
     @property
     def notes(self) -> KeeperNotes:
@@ -194,60 +188,58 @@ class Keeping:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(report_progress)
             await self._outlast_pauses(partial(self.until_recovered, grace_s=grace_s))
+            # The kernel caches the names of a single mount, so its first looks would not wait.
+            while self._cluster is None and self._keeper and not self._keeper.book.has_followed:
+                await self._keeper.book.progress.next.wait()
             nursery.cancel_scope.cancel()
 
-    async def look(self, directory: str, waited_s: float = 0.0) -> None:
-        """Waits until a job finds a whole save in a directory. The limit includes the *waited_s* of earlier looks."""
-        if self._cluster is not None:
-            self._cluster.replicas.job_failures.note_callers()
-        if (cluster := self._cluster) is None or (resting := self._resting) is None:
-            if waited_s >= LOOK_S - MARK_S:
-                return
+    async def look(self, directory: str) -> None:
+        """Waits until a job finds a whole save in a directory. Raises FsError after a timeout that the user has set."""
 
-            async def look_alone() -> bool:
-                with trio.move_on_after(LOOK_S - waited_s), contextlib.suppress(CommandError):
+        async def warn() -> None:
+            await trio.sleep(LOOK_S)
+            text = "/%s: a process waits until a recovery has ended, or its nodes answer"
+            log.warning(text, directory)
+
+        with trio.move_on_after(self._core.patience.lookup_timeout_s) as waiting:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(warn)
+                if self._cluster is None or self._resting is None:
                     await self._look_alone(directory)
-                    return True
-                return False
-
-            await self._outlast_pauses(look_alone)
-            return
-        if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
-            return  # the process has passed the directory of its series
-        metadata, began_s = cluster.names.metadata, trio.current_time()
-        timeout_s = self._core.patience.lookup_timeout_s
-        while True:
-            with contextlib.suppress(EtcdError):  # the call gets the error by itself
-                await metadata.hard_mount.until_online(began_s)
-            # A recovery begins only after an outage, so earlier waits do not count.
-            if settled_ns := metadata.settled_ns:
-                waited_s = min(waited_s, (time.time_ns() - settled_ns) / 1e9)
-            await self._look_in_cluster(cluster, resting, directory, waited_s)
-            is_undisturbed = settled_ns == metadata.settled_ns and not cluster.names.lacks_etcd
-            if is_undisturbed or trio.current_time() >= began_s + timeout_s:
-                return
-            await trio.sleep(POLL_S)
+                else:
+                    await self._look_in_cluster(self._cluster, self._resting, directory)
+                nursery.cancel_scope.cancel()
+        if waiting.cancelled_caught:
+            raise FsError(errno.EIO, f"the recovery of /{directory} has not ended")
 
     async def _look_in_cluster(
-        self, cluster: ClusterMember, resting: RestingSeries, directory: str, waited_s: float
+        self, cluster: ClusterMember, resting: RestingSeries, directory: str
     ) -> None:
-        since_s = trio.current_time()
-        with trio.move_on_at(since_s + LOOK_S - waited_s):  # the keeper must hear of a death first
-            while cluster.replicas.marks.withholds_endings and not cluster.catalog.is_offline:  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-        if waited_s >= LOOK_S - MARK_S:
-            return
+        cluster.replicas.job_failures.note_callers()
+        if is_aside(directory) or cluster.names.book.grouping.place(directory)[1] is not None:
+            return  # the process has passed the directory of its series
+        metadata = cluster.names.metadata
 
         async def end_if_resting(scope: trio.CancelScope) -> None:
             if await resting.needs_no_keeper(directory):
                 scope.cancel()
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(end_if_resting, nursery.cancel_scope)
-            await self._outlast_pauses(
-                partial(self._look_with_keeper, cluster, directory, waited_s, since_s)
-            )
-            nursery.cancel_scope.cancel()
+        while True:
+            with contextlib.suppress(EtcdError):  # the call gets the error by itself
+                await metadata.hard_mount.until_online(trio.current_time())
+            settled_ns = metadata.settled_ns
+            with trio.move_on_after(LOOK_S):  # the keeper must hear of a death first
+                while cluster.replicas.marks.withholds_endings and not cluster.catalog.is_offline:  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(end_if_resting, nursery.cancel_scope)
+                if await self._until_none_pending(directory):
+                    cluster.catalog.reader.expire()  # a cached directory may have moved aside
+                nursery.cancel_scope.cancel()
+            # A recovery begins only after an outage.
+            if settled_ns == metadata.settled_ns and not cluster.names.lacks_etcd:
+                return
+            await trio.sleep(POLL_S)
 
     async def _look_alone(self, directory: str) -> None:
         if (keeper := self._keeper) is None or is_aside(directory):
@@ -257,62 +249,15 @@ class Keeping:
             await trio.sleep(poll_s(began_s))
         # the kernel may have walked into step_5/ by its cache
         group = keeper.book.group_of(directory)
-        request = _look_into(directory_of(group.entry) if group else directory)
-        while (answer := await self._coordinator.ask(request)) and answer.is_pending:  # noqa: ASYNC110
+        await self._until_none_pending(directory_of(group.entry) if group else directory)
+
+    async def _until_none_pending(self, directory: str) -> bool:
+        """Asks the keeper until it answers that no recovery is pending. Returns whether one has just ended."""
+        request = LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))
+        began_s = trio.current_time()
+        while True:
+            with contextlib.suppress(CommandError):
+                answer = await self._coordinator.ask(request)
+                if answer is not None and not answer.is_pending:
+                    return answer.has_recovered
             await trio.sleep(poll_s(began_s))
-
-    async def _look_with_keeper(
-        self, cluster: ClusterMember, directory: str, waited_s: float, since_s: float
-    ) -> bool:
-        """Returns whether the keeper has confirmed that no recovery is pending."""
-        request = _look_into(directory)
-        answer, began_s, membership = None, trio.current_time(), cluster.names.membership
-        members, is_certain = membership.members.keys(), False
-        for limit_s in (LOOK_S, self._recovery_s):
-            with trio.move_on_at(began_s + limit_s - waited_s), contextlib.suppress(CommandError):
-                while await self._has_etcd(cluster) and self._may_look():
-                    answer = await self._coordinator.ask(request)
-                    if answer is not None and not answer.is_pending:
-                        if answer.has_recovered:  # a cached directory may have moved aside
-                            cluster.catalog.reader.expire()
-                        return True
-                    is_certain |= answer is not None and answer.is_certain
-                    await trio.sleep(poll_s(began_s))
-                return False
-            # etcd renews all leases after an election, so a lost node may have left only now
-            if not (is_certain or members - membership.members.keys() or self._missed_s >= since_s):
-                break
-        if cluster.names.is_held_up():
-            return False
-        log.warning("/%s: a recovery may be pending, but a process must go on", directory)
-        if answer is None and not waited_s and (elected := self._coordinator.elected()) is not None:
-            self._pause = elected.lease, trio.current_time() + LOOK_PAUSE_S
-        return False
-
-    async def _has_etcd(self, cluster: ClusterMember) -> bool:
-        """Returns whether etcd answers. Waits once in an outage: a lost node may have been its leader."""
-        membership = cluster.names.membership
-        while not membership.is_reachable or cluster.catalog.is_offline:
-            now_s = self._missed_s = trio.current_time()
-            if self._had_etcd:
-                self._had_etcd, self._outage_s = False, now_s
-            if (
-                now_s > self._outage_s + ELECTION_S
-                or not membership.lease
-                or membership.has_lapsed(0)
-            ):
-                return False
-            await trio.sleep(POLL_S)
-        self._had_etcd = True
-        return True
-
-    def _may_look(self) -> bool:
-        """Returns whether the elected node may answer a look."""
-        elected, (lease, until_s) = self._coordinator.elected(), self._pause
-        if not self._coordinator.has_keeper():
-            return False
-        return elected is None or elected.lease != lease or trio.current_time() >= until_s
-
-
-def _look_into(directory: str) -> LookRequest:
-    return LookRequest(b"/".join(path_of_key(directory.rstrip("/")) or ()))

@@ -465,10 +465,9 @@ class AsideAnswer(Answer):
 
 
 class LookAnswer(Answer):
-    """*is_pending*: a recovery may follow, so ask again. *is_certain*: it has begun. *has_recovered*: one has ended."""
+    """*is_pending*: a recovery may follow, so ask again. *has_recovered*: one has ended."""
 
     is_pending: bool = False
-    is_certain: bool = False
     has_recovered: bool = False
 
 

@@ -334,6 +334,13 @@ class KeptSeries:
         self.deaths |= dict.fromkeys(endings, cause)
         self.is_wanted = False
 
+    @property
+    def needs_recovery(self) -> bool:
+        """Whether a recovery is due or runs. One whose plan cannot be saved changes no name."""
+        if self.record.restoration is None:
+            return bool(self.deaths)
+        return self.stored is not None and self.stored.restoration is not None
+
     def note_look(self) -> None:
         """A process wants to resume, so its recovery no longer waits for other jobs to die too."""
         if self.deaths and not self.is_wanted:

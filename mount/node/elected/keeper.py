@@ -45,6 +45,7 @@ HELD_S = 2.0
 HOLDERS_S = 0.5  # a silent holder must not delay the other facts beyond the patience of the caller
 RECENT_NS = 60 * 10**9  # of a death or a recovery
 TIMED_SAVES, SAMPLED_FILES = 3, 4
+REVIEWED_S = 3.0  # a review without a recovery may wait for the store, or for room in etcd
 ENDING_S = 0.2  # the end of a writer that has just died arrives within this time
 
 
@@ -78,7 +79,7 @@ async def recovered(node: Node, request: RecoveredRequest, job: Job) -> Answer |
     await keeper.until_current(found)
     whole = await keeper.find_whole(found) if request.grace_s else set()
     suspects = set() if node.cluster is None else node.cluster.replicas.site.losses.without_lease()
-    if await _is_pending(keeper, found, whole, suspects):
+    if await _is_pending(node, found, whole, suspects):
         return None
     for series in whole:
         series.note_resuming(request.grace_s)
@@ -91,19 +92,24 @@ async def look(node: Node, request: LookRequest, job: Job) -> LookAnswer:
     found = await keeper.seen_in(directory)
     for series in found:
         series.note_look()
-    if found & keeper.awaiting_store:
-        return LookAnswer(is_pending=True, is_certain=True)
-    await keeper.until_current(found)
+    if found & keeper.awaiting_store or not keeper.book.has_followed:
+        return LookAnswer(is_pending=True)
+    with trio.move_on_after(REVIEWED_S) as reviews:
+        await keeper.until_current(found)
     suspects = await keeper.writers_without_series(directory)
     if suspects or not all(is_at_rest(series, keeper.names.now_ns()) for series in found):
         await trio.sleep(ENDING_S)
         suspects = await keeper.writers_without_series(directory)
-        await keeper.until_current(found := await keeper.seen_in(directory))
+        found = await keeper.seen_in(directory)
+        with trio.move_on_at(reviews.deadline) as reviews:
+            await keeper.until_current(found)
+    if reviews.cancelled_caught and any(series.needs_recovery for series in found):
+        return LookAnswer(is_pending=True)
     if not (found or suspects):
         return LookAnswer()
     whole = await keeper.find_whole(found)
     keeper.site.suspect(suspects)
-    is_pending = await _is_pending(keeper, found, whole, suspects)
+    is_pending = await _is_pending(node, found, whole, suspects)
     # a recovery also waits for the last rank of a job, which may hang for ever
     since_ns = keeper.names.now_ns() - RECENT_NS
     deaths = (
@@ -121,13 +127,14 @@ async def look(node: Node, request: LookRequest, job: Job) -> LookAnswer:
 
 
 async def _is_pending(
-    keeper: Keeper, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]
+    node: Node, found: set[KeptSeries], whole: set[KeptSeries], suspects: set[int]
 ) -> bool:
     """Returns whether a series that is not *whole* may need a recovery. Hastens the loss of all dead writers."""
+    keeper, cluster = _keeper(node), node.cluster
     keeper.site.suspect(keeper.writers_of(found))
-    if await keeper.site.find_silent(keeper.writers_of(found - whole) | suspects):
-        return True
-    return not keeper.book.has_followed
+    silent = await keeper.site.find_silent(keeper.writers_of(found - whole) | suspects)
+    living = set() if cluster is None else cluster.replicas.site.losses.behind_firewall()
+    return bool(silent - living) or not keeper.book.has_followed
 
 
 async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> CheckpointsAnswer:

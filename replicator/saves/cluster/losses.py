@@ -35,6 +35,8 @@ class Losses:
     ) -> None:
         self.known: KnownMembers = {}
         self.probes = probes
+        self._leases: dict[int, int] = {}  # by arena: its first lease, or that of its last answer
+        self._silent: set[int] = set()  # at the last probe
         self._membership = membership
         self._answers = answers
         self._probe_s = probe_s
@@ -45,6 +47,17 @@ class Losses:
 
     def without_lease(self) -> set[int]:
         return self.known.keys() - self._membership.arenas.keys()
+
+    def behind_firewall(self) -> set[int]:
+        """Returns the arenas that have got a new lease, and still do not answer. They live."""
+        return self._silent & self._membership.arenas.keys()
+
+    async def _probe_lapsed(self) -> None:
+        """Probes the arenas that have not answered since a lease of theirs has ended."""
+        leases = {one.arena: one.lease for one in self._membership.members.values()}
+        renewed = {one for one, lease in leases.items() if self._leases.get(one, lease) != lease}
+        self._silent = await self.find_silent(self.without_lease() | renewed)
+        self._leases = leases | {one: self._leases.get(one, 0) for one in self._silent}
 
     async def find_silent(self, arenas: Collection[int]) -> set[int]:
         if not arenas:
@@ -79,8 +92,8 @@ class Losses:
                 if self.known != saved:
                     await save(pack(self.known))
                     saved = dict(self.known)
-                dead = await self.find_silent(self.without_lease()) & self.without_lease()
-                if dead:
+                await self._probe_lapsed()
+                if dead := self._silent & self.without_lease():
                     names = ", ".join(sorted({self.known[arena][0] for arena in dead})[:10])
                     await on_loss(dead, f"the loss of node {names}")
                     self.known = {key: each for key, each in self.known.items() if key not in dead}

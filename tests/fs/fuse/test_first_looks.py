@@ -23,7 +23,7 @@ def looks_with(wait):
 def test_a_process_asks_once_for_each_directory_whichever_thread_looks():
     asked = []
 
-    async def wait(key, waited_s):
+    async def wait(key):
         asked.append(key)
 
     async def main():
@@ -49,7 +49,7 @@ def test_processes_that_come_in_turns_share_an_answer_if_it_is_theirs_too(
 ):
     asked = []
 
-    async def wait(key, waited_s):
+    async def wait(key):
         asked.append(key)
         await trio.sleep(wait_s)
 
@@ -78,7 +78,7 @@ def test_processes_that_come_together_wait_for_one_answer():
     async def main():
         answered = trio.Event()
 
-        async def wait(key, waited_s):
+        async def wait(key):
             asked.append(key)
             await answered.wait()
 
@@ -98,20 +98,23 @@ def test_processes_that_come_together_wait_for_one_answer():
     trio.run(main)
 
 
-def test_the_waits_of_a_process_count_together():
-    waited = []
+def test_a_signal_to_one_process_lets_no_other_one_pass():
+    asked, first = [], trio.CancelScope()
 
-    async def wait(key, waited_s):
-        waited.append(waited_s)
-        await trio.sleep(4)
+    async def wait(key):
+        asked.append(key)
+        await trio.sleep(60)
+
+    async def look(looks):
+        with first:
+            await looks.note(1, os.getpid())
 
     async def main():
-        looks = looks_with(wait)
-        for directory in (1, 2, 3):
-            await looks.note(directory, os.getpid())
-        await looks.note(4, os.getppid())
-        await trio.sleep(100)
-        await looks.note(5, os.getpid())
+        looks, first.deadline = looks_with(wait), 2
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look, looks)
+            await trio.sleep(1)
+            await looks.note(1, os.getppid())
+        assert (len(asked), trio.current_time()) == (2, 62)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert waited == [0, 4, 8, 0, 0]

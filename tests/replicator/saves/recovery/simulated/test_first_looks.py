@@ -55,6 +55,7 @@ def leases_ended(cluster):
         ("power_off", NUMBERED, 14, LEASE_S),
         ("power_off", FIXED, 14, 10.0),
         ("freeze", NUMBERED, 14, 10.0),
+        ("freeze", FIXED, 55, 50.0),
     ],
 )
 def test_a_job_that_restarts_at_once_finds_a_whole_save(is_elected, fault, names, limit_s, lease_s):
@@ -192,8 +193,9 @@ def test_a_look_ends_no_lease_without_evidence(state):
         wanted = await tree_of(other)
         await other.makedirs("another")
         {"saving": lambda: None, "frozen": job.node.freeze}.get(state, job.node.kill)()
-        waited_s = await look(cluster, other, "another/" if "another" in state else "run/")
-        assert waited_s < (16 if state == "frozen" else 0.5)
+        with trio.move_on_after(16 if state == "frozen" else 0.5) as waiting:
+            await look(cluster, other, "another/" if "another" in state else "run/")
+        assert waiting.cancelled_caught == (state == "frozen")
         await cluster.sleep(5)
         assert not leases_ended(cluster)
         assert await tree_of(other) == wanted

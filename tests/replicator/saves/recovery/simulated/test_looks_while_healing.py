@@ -59,7 +59,7 @@ def test_a_wait_above_the_run_does_not_use_up_that_for_its_recovery(own_etcd):
         cluster.etcd.is_up = True
         while not c.parts.cluster.names.metadata.settled_ns:
             await cluster.sleep(0.1)
-        await c.worker.call(c.parts.keeping.look, "run/", 90.0)
+        await c.worker.call(c.parts.keeping.look, "run/")
         assert await c.listdir("run") == ["step_1/"]
 
     run(story, has_store=True)
