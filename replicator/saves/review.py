@@ -47,7 +47,6 @@ from replicator.saves.evidence.undoing import LastSaves
 from replicator.saves.evidence.unfilled import UnfilledFiles
 from replicator.saves.letting_go import let_go
 from replicator.saves.proofs import Proofs
-from replicator.saves.recovery.synced import has_new_syncs
 from replicator.saves.recovery_rules.comparison import (
     DUE_NS,
     DUE_SAVES,
@@ -57,6 +56,7 @@ from replicator.saves.recovery_rules.comparison import (
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.resetting import start_again
 from replicator.saves.site import Names, Site, StoreSide
+from replicator.saves.synced import has_new_syncs
 
 THREAD_FILES = 2000  # a series with more is judged and packed in a thread
 

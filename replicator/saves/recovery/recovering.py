@@ -41,7 +41,6 @@ from replicator.saves.evidence.begun_saves import doubt_about_beginning, files_w
 from replicator.saves.evidence.companions import companion_ahead
 from replicator.saves.evidence.deaths import unknown_homes
 from replicator.saves.evidence.outputs import sparing_outputs
-from replicator.saves.recovery.synced import sparing_synced
 from replicator.saves.recovery_rules.by_names import Aftermath, plan_recovery
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
@@ -49,6 +48,7 @@ from replicator.saves.recovery_rules.undo import Kept, UndoRefusal, outermost
 from replicator.saves.resetting import start_again
 from replicator.saves.review import Reviewer
 from replicator.saves.site import Names, Site, StoreSide
+from replicator.saves.synced import sparing_synced
 
 log = logging.getLogger("ckptfs.keeper")
 

@@ -37,7 +37,7 @@ async def sparing_synced(
     book: SeriesBook, names: Names, plan: Restoration, is_lost: Callable[[SavedFile], bool]
 ) -> Restoration | UndoRefusal:
     """Refuses a plan that would take synced bytes from their name. Those under a temporary name just stay."""
-    leaving = {}  # with the entry that takes each file along
+    leaving: dict[SavedFile, SavedFile] = {}  # with the entry that takes each file along
     for entry in plan.aside:
         files = await files_below(names, entry.key) if entry.key.endswith("/") else [entry]
         leaving |= dict.fromkeys(files, entry)
