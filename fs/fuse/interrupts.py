@@ -6,7 +6,8 @@ goes on.
 
 Invariants:
 - As on a hard mount of NFS, a signal with a handler fails no call. Programs do not repeat stat(2) or close(2).
-  The exceptions are Ctrl-C, and the write of a process in another PID namespace.
+  The exceptions are Ctrl-C in a call on an open file, and the write of a process in another PID namespace.
+  Ctrl-C fails no call on a name: `os.path.isfile` and `glob` would take EINTR for a missing file.
 - The kernel unlocks its inodes at the answer. So a request that it would have kept behind an abandoned operation is
   *deferred* here: a truncation of a killed process never follows the writes of the next one.
 - A process that exits with status 0 waits for its closes, since other nodes may rely on its end.
@@ -28,6 +29,7 @@ UNWINDING_S = 10.0  # after Ctrl-C, a program closes its files
 UNKNOWN_SIGNAL_S = 5.0
 _CLOSES = frozenset({protocol.FLUSH, protocol.RELEASE})
 _AFTER_CHANGES = _CLOSES | {protocol.LOOKUP, protocol.READDIRPLUS, protocol.FSYNC}
+_ENDED_BY_CTRL_C = protocol.LOCAL | protocol.LOCKS | {protocol.FLUSH, protocol.FSYNC}
 
 
 @dataclass(slots=True)
@@ -157,7 +159,8 @@ class Interrupts:
         if (status := status_while_exiting(call.thread)) is not None:
             return status != 0
         # a program may repeat an append, of which a part is written
-        if is_unwinding or (has_ctrl_c(call.thread) and not call.is_append):
+        may_fail = call.opcode in _ENDED_BY_CTRL_C and not call.is_append
+        if is_unwinding or (may_fail and has_ctrl_c(call.thread)):
             call.signalled_s = min(call.signalled_s, now_s)
         return now_s >= call.signalled_s + CTRL_C_S
 

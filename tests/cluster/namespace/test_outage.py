@@ -16,10 +16,8 @@ from tests.cluster.conftest import NodeMaker
 from tests.cluster.replication.test_copies import cluster_of
 from tests.support.waiting import DEADLINE_S, wait_until
 
-# a shell's background jobs ignore SIGINT
-PRELUDE = (
-    "import os, signal, sys; path = sys.argv[1]; signal.signal(2, signal.default_int_handler)\n"
-)
+# nohup makes its jobs ignore SIGHUP
+PRELUDE = "import os, signal, sys; path = sys.argv[1]; signal.signal(1, signal.SIG_DFL)\n"
 
 
 class Pair:
@@ -136,7 +134,6 @@ def test_commands_on_a_run_end_without_etcd(pair: Pair, start, tmp_path) -> None
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="os.path.isfile takes EINTR for a missing file")
 def test_a_handled_ctrl_c_hides_no_file(pair: Pair, start) -> None:
     (pair.a / "latest").touch()
     pair.stop_etcd()
@@ -153,7 +150,7 @@ def test_a_handled_ctrl_c_hides_no_file(pair: Pair, start) -> None:
 
 def test_a_signal_ends_a_wait(pair: Pair, start) -> None:
     pair.stop_etcd()
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGKILL:
+    for number in signal.SIGHUP, signal.SIGTERM, signal.SIGKILL:
         process = start("os.path.isfile(path); print('starts at step 0')", pair.a / f"{number}.pt")
         wait_until_listed(pair.one, process)
         process.send_signal(number)

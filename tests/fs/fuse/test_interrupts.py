@@ -118,12 +118,15 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
         for (_, number), program in programs.items():
             for sent in (*HANDLED, number):
                 program.send_signal(sent)
+        # Ctrl-C has a handler, so it fails no call on a name.
+        named = [programs[name, signal.SIGINT] for name in ("stat", "mkdir", "list", "chmod")]
         for (name, number), program in programs.items():
-            if number:  # after Ctrl-C, the error of the close may come last
+            if number and program not in named:  # after Ctrl-C, the error of the close may come last
                 assert program.wait(DEADLINE_S) in (-number, 1), name
         assert failing.wait(DEADLINE_S) == 3
         waiting = [succeeding, *(programs[name, 0] for name in CALLS)]
-        assert {program.poll() for program in waiting} == {None}
+        assert {program.poll() for program in (*waiting, *named)} == {None}
+    assert {program.wait(DEADLINE_S) for program in named} == {-signal.SIGINT}
     assert {program.wait(DEADLINE_S) for program in waiting} == {0}
     for name, number in programs:
         if "lock" in name:
@@ -131,20 +134,6 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
                 wait_until(partial(try_lock, name, file), "the end of a dead process's lock")
     job.finish()
     assert {(site.store / f"{name}-0/file").read_bytes() for name in CALLS} == {b"data"}
-
-
-@pytest.mark.long
-@pytest.mark.xfail(
-    raises=subprocess.TimeoutExpired,
-    reason="for a traceback, Python looks for <unknown> in the working directory, and that call waits too",
-)
-def test_one_ctrl_c_ends_a_program_that_prints_a_traceback(job):
-    program = job.program("traceback")
-    with job.paused_etcd():
-        begin(program, "del sys.tracebacklimit; os.stat('file')")
-        job.until_calls_wait()
-        program.send_signal(signal.SIGINT)
-        program.wait(30)
 
 
 def try_lock(name, file):
