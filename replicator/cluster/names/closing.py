@@ -1,7 +1,7 @@
 """Decides what a close or an fsync publishes. Pure.
 
-Invariant: while etcd answers, a close discards another node's edit only with a warning. The merger keeps it
-aside if it can be read.
+Invariant: a close that can fail discards no edit and no slice of another node. If it replaces another whole save, or
+its program has ended, it warns. The merger keeps the loser aside if it can be read.
 """
 
 import enum
@@ -31,6 +31,8 @@ class Close(NamedTuple):
     is_rewrite: bool = False  # opened with O_TRUNC, and by no writer that keeps the contents
     is_resized: bool = False  # since it was published
     has_gaps: bool = False  # parts of it were not written
+    is_seen: bool = True  # each write has passed through the worker, so the gaps are no guess
+    is_short_text: bool = False  # and the rival is short too
     is_fenced: bool = False  # opened under a lease that has ended
     is_syncing: bool = False
     can_merge: bool = True  # a program has the file open
@@ -58,7 +60,8 @@ def decide_close(close: Close) -> Publication:
 
     if close.has_merge_failed:
         # Two ranks have stored different arrays through numpy.memmap(mode="w+"): the later one wins.
-        return Publication.DISPLACE if is_whole and not rival.is_edit else Publication.REFUSE
+        is_second_save = is_whole and close.is_seen and not rival.is_edit
+        return Publication.DISPLACE if is_second_save else Publication.REFUSE
 
     # Versions from 0.5.0 have only their origin.
     is_edited = rival.is_edit or (Origin.EDITED in rival.origin and not rival.has_parts)
@@ -66,8 +69,11 @@ def decide_close(close: Close) -> Publication:
     if close.is_rewrite and may_be_slices and not is_edited and rival.size:
         return Publication.MERGE  # all ranks open with "wb", and then seek to their slices
     if close.is_emptied:
-        # Each rank writes config.json. Or rank 0 has emptied an array, which the others could not see yet.
-        return Publication.DISPLACE if may_be_slices and rival.size else Publication.PUBLISH
+        if not (may_be_slices and rival.size):
+            return Publication.PUBLISH  # each rank writes config.json
+        if close.is_short_text:
+            return Publication.DISPLACE  # each rank writes args.txt, and then appends to it
+        return Publication.REFUSE  # rank 0 has emptied an array, which the others could not see yet
     if close.is_rewrite and close.is_resized and not may_be_slices:
         return (
             Publication.PUBLISH

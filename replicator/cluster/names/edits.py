@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 
 import trio
 
+from fs.posix.outputs import TEXT_BYTES
 from fs.posix.slices import is_equal
 from fs.storage.checksums import hash_file
 from fs.threads import run_in_thread
@@ -93,6 +94,9 @@ class Edits:
         else:
             was_emptied = not recorded.size and node in self._inodes.ahead()
         has_truncated = bool(self._open_files.writer_flags(node) & os.O_TRUNC)
+        arena = self._open_files.arena
+        is_in_ram = not arena.is_on_disk(node) and self._open_files.stamp(node) is not None
+        is_short = is_in_ram and max(now.size, rival.size) <= TEXT_BYTES
         return Close(
             rival,
             is_log=node in self._open_files.logs,
@@ -101,6 +105,8 @@ class Edits:
             is_rewrite=has_truncated and not changes.has_editors(node),
             is_resized=now.size != self.base_of(recorded).size,
             has_gaps=changes.has_gaps(now),
+            is_short_text=is_short and b"\0" not in arena.read(node, now.size),
+            is_seen=changes.sees_writes(node),
             is_syncing=self._open_files.is_syncing(node),
         )
 

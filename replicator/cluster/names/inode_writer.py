@@ -230,9 +230,9 @@ class InodeWriter:
     def _outcome(self, close: Close, *, yields: bool) -> Publication:
         """Decides a close. Raises EditRefused, or EditOvertaken if it needs the newest version's contents."""
         outcome = decide_close(close._replace(can_merge=yields))
-        if outcome is Publication.REFUSE:
+        if outcome is Publication.REFUSE and (close.is_fenced or not yields):
             raise EditRefused
-        if yields and outcome in (Publication.MERGE, Publication.DISPLACE):
+        if yields and outcome in (Publication.MERGE, Publication.DISPLACE, Publication.REFUSE):
             raise EditOvertaken
         return outcome
 

@@ -197,7 +197,7 @@ def test_a_lock_excludes_whatever_the_name_of_its_file(paths, opened, name, besi
 
 
 def connect(path, timeout_s=DEADLINE_S):
-    return contextlib.closing(sqlite3.connect(path, timeout_s, isolation_level=None))
+    return contextlib.closing(sqlite3.connect(path, timeout=timeout_s, isolation_level=None))
 
 
 @pytest.mark.long
@@ -373,8 +373,8 @@ def test_a_truncating_writer_replaces_the_whole_file(paths, order):
         with open(here, "wb") as later:
             with open(there, mode) as earlier:
                 earlier.write(b"a longer edit")
-            later.write(b"\0save")
-        assert (paths[2].read_bytes(), aside(paths[2])) == (b"\0save", lost)
+            later.write(b"text")
+        assert (paths[2].read_bytes(), aside(paths[2])) == (b"text", lost)
 
 
 @pytest.mark.parametrize(
@@ -406,25 +406,30 @@ def test_two_whole_saves_with_gaps_are_not_blended(nodes):
     assert paths[0].read_bytes() == b"b\0\0b"
 
 
-def test_a_slice_that_a_truncation_displaces_is_kept(paths):
-    paths[1].write_bytes(b"oo")
-    with open(paths[1], "wb", 0) as creator:
-        creator.truncate(2)
-        with open(paths[0], "r+b") as other:
-            os.pwrite(other.fileno(), b"b", 1)
+@BOTH_WAYS
+@pytest.mark.parametrize("is_sized", [True, False], ids=["sized", "header"])
+def test_an_unseen_truncation_discards_no_slice(paths, order, is_sized):
+    here, there = paths[:2][::order]
+    here.write_bytes(b"o" * 9000)
+    with open(here, "wb", 0) as creator:
+        if is_sized:
+            creator.truncate(9000)
+        with open(there, "r+b") as other:
+            os.pwrite(other.fileno(), b"b", 8999)
         creator.write(b"a")
-    assert aside(paths[2]) == [b"ob"]
+        assert outcome(creator.close) == "ESTALE"
+    assert paths[2].read_bytes() == b"o" * 8999 + b"b"
+    assert aside(paths[2]) == [b"a".ljust(9000 * is_sized, b"\0")]
 
 
-@pytest.mark.xfail(reason="other nodes see a truncation only after a close or fsync")
-def test_a_rank_joins_a_file_that_another_has_just_emptied(paths):
-    paths[1].write_bytes(b"oo")
-    with open(paths[1], "wb", 0) as creator:
-        creator.truncate(2)
-        with open(paths[0], "r+b") as other:
-            os.pwrite(other.fileno(), b"b", 1)
-        creator.write(b"a")
-    assert paths[2].read_bytes() == b"ab"
+def test_slices_that_passthrough_hides_are_not_dropped(paths):
+    with open(paths[0], "wb", 0) as first, open(paths[2], "wb", 0) as second:
+        for rank, file in enumerate((first, second)):
+            file.truncate(16)
+            os.pwrite(file.fileno(), b"12345678", 8 * rank)
+        first.close()
+        error = outcome(second.close)
+    assert error == "ESTALE" or paths[1].read_bytes() == b"12345678" * 2
 
 
 def test_the_later_rewrite_in_place_wins(paths):
