@@ -11,7 +11,7 @@ PlainReason = Literal[
     "disk",
     "memory_limit",
     "edited",
-    "readable_log",
+    "mappable",
     "already_open",
     "no_passthrough",
 ]

@@ -35,6 +35,8 @@ class Callers(Protocol):
     def age_s(self, op: Op) -> float:
         """Returns a time for which a process has certainly existed."""
 
+    def uses_passthrough(self, ino: int) -> bool | None: ...
+
 
 class Moves:
     """Finds the calls that end a move."""

@@ -868,8 +868,11 @@ class Vfs:
         """Handles close(2) of one descriptor: the contents get a new version if they have changed."""
         if fh & FH_WRITABLE:
             ino = fh & FH_INO_MASK
+            is_hidden = self._syncs is not None and self._syncs.callers.uses_passthrough(ino)
             if self._moves is not None and ino in self._moves.arriving:
                 await self._sync(ino, is_move=True)
+            elif is_hidden and await self._written.may_have_hidden_msync(ino):
+                await self._sync(ino, is_move=False)
             elif not await self._close_without_version(ino):
                 await self._note_usage(ino, is_sync=False)
                 await self._flush(ino)

@@ -363,6 +363,23 @@ class WrittenFiles:
             FileUse.SYNCED in usage_of(self._index, ino) or not is_part_of_save(self.key_of(ino))
         )
 
+    async def may_have_hidden_msync(self, ino: int) -> bool:
+        """Returns whether the close of a file with passthrough must wait like an fsync.
+
+        Only a new temporary file, or one that was open before, has passthrough together with O_RDWR.
+        """
+        attr, open_files = self._index.attr(ino), self._open_files
+        if attr is None or not attr.nlink or ino in open_files.shared_memory:
+            return False
+        if not (open_files.has_writers(ino) and open_files.may_be_mapped(ino)):
+            return False
+        file = self.look_at(attr)
+        file.is_sized |= open_files.has_holes(ino)
+        if open_files.writer_flags(ino) & os.O_EXCL and not file.is_sized:
+            return False  # pickle.dump() into a temporary file
+        is_save = await self.shape_of(attr) in (Shape.SEALED, Shape.UNSEALED)  # safetensors
+        return file.stamp.size > 0 and not is_save
+
     async def find_stores(self, attr: Attr) -> None:
         """Notes a change if a mapping has made one. Raises OSError."""
         file, open_files = self.look_at(attr), self._open_files

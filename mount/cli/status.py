@@ -63,7 +63,7 @@ PLAIN_REASONS = {
     "no_space": "the cache has no room for the expected size",
     "memory_limit": "the job's memory limit is unknown or has no room for the cache",
     "edited": "the file was opened with O_SYNC or without O_TRUNC, so ckptfs must see each write",
-    "readable_log": "a log was opened with O_RDWR, so it may be mapped and synced",
+    "mappable": "the file was opened with O_RDWR, so it may be mapped and synced",
     "already_open": "the file was already open with that I/O path",
 }
 

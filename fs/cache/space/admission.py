@@ -43,7 +43,7 @@ from fs.cache.space.eviction import Evictor
 from fs.cache.space.shortages import Outcome, Shortages
 from fs.cache.space.spill import Spiller
 from fs.cache.space.steady_sizes import SteadySizes
-from fs.checkpoints.kinds import LOG, kind_of
+from fs.checkpoints.names import is_temporary
 from fs.metadata.paths import ObjectKeys
 from fs.types import BLOCK_BYTES
 
@@ -189,9 +189,11 @@ class Admission:
     def why_plain(self, ino: int) -> PlainReason | None:
         """Returns why the kernel may not write to a file directly, or None if it may. Such writes cannot be delayed."""
         writer = self._writers.get(ino)
-        may_map = self._open_files.writer_flags(ino) & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
-        if writer is not None and may_map and kind_of(writer.path) is LOG:
-            return "readable_log"  # no checksums look for the msync(2) of a log
+        flags, name = self._open_files.writer_flags(ino), writer.path if writer else ""
+        # safetensors saves into a temporary file. O_NOFOLLOW shows Python's, whatever their names.
+        is_temporary_file = flags & os.O_NOFOLLOW or is_temporary(name.rpartition("/")[2])
+        if flags & os.O_RDWR and not (flags & os.O_EXCL and is_temporary_file):
+            return "mappable"  # passthrough would hide msync(2)
         if writer is None or writer.uses_passthrough:
             return None
         if (writer.may_outgrow or writer.is_on_disk) and self._arena.overflow is None:

@@ -63,7 +63,7 @@ class _Slowdown(NamedTuple):
     def text(self, *, with_name: bool) -> str:
         return (
             f"calls wait while {self.path if with_name else 'a file'} is searched for changes that passthrough hides; "
-            "create it first, and then open it in mode 'a' or 'r+'"
+            "create it first, and then open it in mode 'a' or 'r+' before its readers"
         )
 
 

@@ -6,8 +6,8 @@ nodes.
 
 Invariants:
 - If no holder takes the bytes, fsync waits for the store too, or fails. It never succeeds without a copy.
-- With passthrough, O_SYNC and msync send no request. The next change on this node waits for such files, if a holder
-  takes them. Other nodes cannot, so a warning names them.
+- With passthrough, O_SYNC and msync send no request. That concerns files that were open before, and temporary ones.
+  The next change on this node waits for them, if a holder takes them. Other nodes cannot, so a warning names them.
 """
 
 import errno
@@ -33,8 +33,6 @@ from replicator.replicas.fallback.sync_requests import SyncRequests
 from replicator.replicas.locations import ReplicaLocations
 
 log = logging.getLogger("ckptfs.copies")
-
-MAX_SEARCHED_BYTES = 64 << 20  # of a mapping with passthrough: each change hashes all of it
 
 
 class SyncOrder:
@@ -159,11 +157,10 @@ class SyncOrder:
             self._warn_if_hidden(ino)
             if not self._precedes(ino, changed, uid):
                 continue
-            if is_synchronous:
-                files.append(ino)
-            elif (size := open_files.arena.stat(ino).st_size) <= MAX_SEARCHED_BYTES:
+            if not is_synchronous:
+                size = open_files.arena.stat(ino).st_size
                 self._inodes.lost_lines.note_search(self._inodes.ino(ino), size)
-                files.append(ino)
+            files.append(ino)
         return files
 
     def _warn_if_hidden(self, ino: int) -> None:
@@ -181,7 +178,7 @@ class SyncOrder:
             is_mapped = is_stored_to or open_files.was_mapped(ino)
             if not (is_mapped and FileUse.OUTPUT in usage_of(self._inodes.index, ino)):
                 return
-            cause = "passthrough hides its msync; call fsync too, or map it in mode r+"
+            cause = "passthrough hides its msync, because the file is temporary or was open before; call fsync too"
         self._told.add(ino)
         self._requests.warn(ino, cause)
 

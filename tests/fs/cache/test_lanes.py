@@ -1,7 +1,10 @@
 """Which writers get passthrough on a mount with an object store, and what `status` says about the others."""
 
 import contextlib
+import mmap
 import os
+import pickle
+import tempfile
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +13,8 @@ import pytest
 
 from fs.cache.file_sizes import LARGE_BYTES, SHAPES_KEPT, FileSizes, shape_of
 from fs.metadata.database import Index
+from fs.metadata.usage import USAGE_XATTR
+from tests.fs.posix.lib import outcome
 from tests.support.disk import Disk, MakeMount, durable_mount
 from tests.support.harness import Mount
 from tests.support.waiting import wait_until
@@ -147,3 +152,53 @@ def test_status_says_why_writers_use_the_plain_lane(make_mount: MakeMount, disk:
         mount.wait_new_worker(mount.kill_worker())
         os.write(file.fileno(), b"x")
         assert mount.ask("status")["writers"]["plain"] == {"already_open": 1}
+
+
+def test_only_a_file_that_may_be_mapped_loses_passthrough(
+    make_mount: MakeMount, disk: Disk
+) -> None:
+    mount = durable_mount(make_mount, disk, size="256MiB", first_save_fits="true")
+    if mount.lane != "passthrough":
+        pytest.skip("needs passthrough")
+    with contextlib.ExitStack() as stack:
+        for name, mode in (("model.pt", "wb"), (".tmpAb3xYz", "x+b")):  # torch.save, safetensors
+            stack.enter_context(open(mount.path / name, mode))
+        stack.enter_context(tempfile.NamedTemporaryFile(dir=mount.path, prefix="model"))
+        assert not mount.ask("status")["writers"]["plain"]
+        for mode in ("w+b", "x+b", "a+b"):
+            stack.enter_context(open(mount.path / mode, mode))
+        assert mount.ask("status")["writers"]["plain"] == {"mappable": 3}
+
+
+@pytest.mark.parametrize("how", ["new", "edited", "open before", "temporary"])
+def test_the_store_has_the_bytes_of_an_msync(make_mount: MakeMount, disk: Disk, how: str) -> None:
+    """If passthrough cannot be avoided, the close waits in place of the msync."""
+    mount = durable_mount(make_mount, disk, size="256MiB")
+    path = mount.path / (".tmpAb3xYz" if how == "temporary" else "array")
+    with contextlib.ExitStack() as stack:
+        if how in ("edited", "open before"):
+            path.write_bytes(bytes(4))
+        if how == "open before":
+            stack.enter_context(open(path, "rb"))
+        file = stack.enter_context(open(path, "r+b" if path.exists() else "x+b"))
+        file.truncate(4)
+        mapping = stack.enter_context(mmap.mmap(file.fileno(), 4))
+        mapping[:] = b"data"
+        mapping.flush()
+        if how in ("open before", "temporary"):
+            stack.close()
+        if how == "temporary":
+            path = path.rename(path.with_name("array"))
+        assert (disk.path / "array").read_bytes() == b"data"
+
+
+def test_a_save_into_a_temporary_file_does_not_wait(make_mount: MakeMount, disk: Disk) -> None:
+    mount = durable_mount(make_mount, disk, size="256MiB")
+    header = b'{"w":{"dtype":"U8","shape":[4],"data_offsets":[0,4]}}'
+    weights = len(header).to_bytes(8, "little") + header + b"data"
+    for name, data in ((".tmpAb3xYz", weights), ("state.tmp", pickle.dumps(bytes(9000)))):
+        with open(mount.path / name, "x+b") as file:
+            if data is weights:
+                file.truncate(len(data))
+            file.write(data)
+        assert outcome(os.getxattr, mount.path / name, USAGE_XATTR) == "ENODATA"  # not synced

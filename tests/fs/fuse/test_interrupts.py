@@ -121,7 +121,9 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
         # Ctrl-C has a handler, so it fails no call on a name.
         named = [programs[name, signal.SIGINT] for name in ("stat", "mkdir", "list", "chmod")]
         for (name, number), program in programs.items():
-            if number and program not in named:  # after Ctrl-C, the error of the close may come last
+            if (
+                number and program not in named
+            ):  # after Ctrl-C, the error of the close may come last
                 assert program.wait(DEADLINE_S) in (-number, 1), name
         assert failing.wait(DEADLINE_S) == 3
         waiting = [succeeding, *(programs[name, 0] for name in CALLS)]
