@@ -10,6 +10,8 @@ Invariants:
   never undoes a later change. It stays until the store has its files, or until a newer copy is written.
 - The file `on-disk` in a run directory proves that the copy is of this arena. No other copy is deleted unasked.
   The file is empty unless the copy is complete and up to date.
+- A copy is written as NAME+new. Once it is synced, the last one becomes NAME+old, and from then on any process finishes
+  the replacement. So a power cut leaves one of the two, unless the disk has no room for both.
 - The caller has locked the run directory.
 """
 
@@ -37,6 +39,7 @@ from mount.system.shared_state import AGENT_FILE, ASIDE, EARLIER_STATE, OWNERS_F
 
 VARIABLE = "CKPTFS_UNSAVED_DIR"
 FILES, USED = "files.json", "used"
+NEW, OLD = "+new", "+old"  # no mount has such a name
 MARK, TOP_FILE = "on-disk", "unsaved-dir"  # in the run directory
 INDEX = "index/index.sqlite"
 CHUNK_BYTES = 4 << 20
@@ -69,7 +72,11 @@ def place_of(run_path: Path) -> Path:
     with contextlib.suppress(FileNotFoundError):
         recorded = (run_path / TOP_FILE).read_bytes()
     top = Path(os.fsdecode(recorded)) if recorded else _own_top()
-    return top / _folder_name(run_path.parent) / run_path.name
+    place = top / _folder_name(run_path.parent) / run_path.name
+    if os.path.exists(f"{place}{OLD}"):
+        with contextlib.suppress(OSError):
+            _finish(place)
+    return place
 
 
 def _folder_name(base: Path) -> str:
@@ -78,8 +85,11 @@ def _folder_name(base: Path) -> str:
 
 def copies_in(base: Path) -> list[Path]:
     """Returns the complete copies of the run directories in *base*. Raises OSError."""
+    folder = _own_top() / _folder_name(base)
     try:
-        places = sorted((_own_top() / _folder_name(base)).iterdir())
+        for old in folder.glob(f"*{OLD}"):
+            _finish(folder / old.name.removesuffix(OLD))
+        places = sorted(place for place in folder.iterdir() if not place.name.endswith(OLD))
     except FileNotFoundError, NotADirectoryError, PermissionError:
         return []  # this user cannot have written one
     return list(filter(_is_complete, places))
@@ -143,7 +153,7 @@ def write(run_path: Path, index: Path, skipped: Collection[Path]) -> None:
     place = place_of(run_path)
     if not presence.exists(run_path / MARK):
         remove(run_path)
-    erase(new := _next_to(place))
+    old, new = _erase_remains(place)
     names = [name for name in _names_in(run_path, "arena") if run_path / name not in skipped]
     names += [name for name in _SMALL_FILES if presence.exists(run_path / name)]
     if presence.is_dir(run_path / EARLIER_STATE):
@@ -166,16 +176,27 @@ def write(run_path: Path, index: Path, skipped: Collection[Path]) -> None:
         if presence.is_dir(run_path / "arena/disk"):  # the files of --disk stay where they are
             _sync_filesystem(run_path / "arena/disk")
         _sync_filesystem(new)
-        erase(place)
-        new.rename(place)
-        (place / f"{FILES}.new").rename(place / FILES)
-        for directory in (place, place.parent):
-            _sync_directory(directory)
+        with contextlib.suppress(FileNotFoundError):
+            place.rename(old)
     except BaseException:
-        with contextlib.suppress(OSError):
-            erase(new)
+        if not os.path.exists(old):
+            with contextlib.suppress(OSError):
+                erase(new)
         raise
+    _finish(place)
     _mark(run_path)
+
+
+def _finish(place: Path) -> None:
+    """Gives a synced copy its name, and deletes the last one. Another process may do so at the same time."""
+    _sync_directory(place.parent)
+    with contextlib.suppress(FileNotFoundError):
+        os.rename(f"{place}{NEW}", place)
+    with contextlib.suppress(FileNotFoundError):
+        (place / f"{FILES}.new").rename(place / FILES)
+    for directory in filter(presence.exists, (place, place.parent)):
+        _sync_directory(directory)
+    shutil.rmtree(f"{place}{OLD}", ignore_errors=True)
 
 
 def read(run_path: Path, on_progress: Callable[[], None]) -> list[str]:
@@ -231,8 +252,8 @@ def remove(run_path: Path) -> None:
     if not presence.exists(run_path / MARK):
         rename(run_path, f"{run_path.name}{ASIDE}{time.strftime('%Y%m%dT%H%M%S')}-disk")
     note_change(run_path)
-    erase(place := place_of(run_path))
-    erase(_next_to(place))
+    _erase_remains(place := place_of(run_path))
+    erase(place)
     (run_path / MARK).unlink(missing_ok=True)
 
 
@@ -248,15 +269,17 @@ def erase(place: Path) -> None:
 
 def erase_unfinished(base: Path) -> None:
     """Deletes what killed jobs had begun to write more than a day ago."""
-    for place in (_own_top() / _folder_name(base)).glob("*+new"):
+    for place in (_own_top() / _folder_name(base)).glob(f"*{NEW}"):
         with contextlib.suppress(OSError):
             if place.stat().st_mtime < time.time() - 86400:
                 erase(place)
 
 
-def _next_to(place: Path) -> Path:
-    """Returns where a copy is written before it replaces the last one. No mount has such a name."""
-    return place.with_name(f"{place.name}+new")
+def _erase_remains(place: Path) -> tuple[Path, Path]:
+    """Deletes what a killed `write` has left beside a copy. Returns the paths of the old and the new one."""
+    erase(old := Path(f"{place}{OLD}"))
+    erase(new := Path(f"{place}{NEW}"))
+    return old, new
 
 
 def _mark(run_path: Path) -> None:

@@ -1,6 +1,7 @@
 """An orderly stop writes the only copies to the local disk, and the mount after a reboot has them."""
 
 import contextlib
+import itertools
 import os
 import random
 import shutil
@@ -8,6 +9,7 @@ import signal
 import socket
 import stat
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -307,6 +309,54 @@ def test_failed_write_keeps_the_last_copy(monkeypatch, tmp_path, local) -> None:
         os.utime(place.with_name(name), (time.time() - age_s,) * 2)
     disk_copy.erase_unfinished(run.path.parent)
     assert sorted(os.listdir(place.parent)) == ["a", "c+new"]
+
+
+@pytest.mark.parametrize("has_ram", [False, True])
+def test_cut_at_each_step_leaves_one_whole_copy(monkeypatch, tmp_path, has_ram) -> None:
+    """*has_ram*: only the writer is killed, and the next write fails. Otherwise the power is cut."""
+    monkeypatch.setattr(disk_copy, "_sync_filesystem", lambda _: None)
+    monkeypatch.setattr(disk_copy, "_sync_directory", lambda _: None)
+
+    def write(run: RunDir, text: str) -> None:
+        for name in (disk_copy.INDEX, "arena/file"):
+            (run.path / name).write_text(text)
+        disk_copy.write(run.path, run.path / disk_copy.INDEX, ())
+
+    def is_cut(run: RunDir, step: int) -> bool:
+        if not (pid := os.fork()):
+            events = itertools.count()  # each open, rename and deletion is one
+            sys.addaudithook(lambda *_: next(events) == step and os._exit(9))
+            try:
+                write(run, "new")
+            finally:
+                os._exit(0)
+        return bool(os.waitpid(pid, 0)[1])
+
+    found = []
+    for step in itertools.count():
+        monkeypatch.setenv(disk_copy.VARIABLE, str(tmp_path / f"disk-{step}"))
+        (run := RunDir("a", tmp_path / f"ram-{step}")).make()
+        write(run, "old")
+        disk_copy.mark_used(run.path)
+        was_cut = is_cut(run, step)
+        if has_ram:
+            with (
+                mock.patch.object(disk_copy, "_copy_file", side_effect=OSError),
+                pytest.raises(OSError),
+            ):
+                write(run, "failed")
+        shutil.rmtree(run.path)
+        (place,) = disk_copy.copies_in(run.path.parent)
+        run.make()
+        assert (place.name, disk_copy.read(run.path, lambda: None)) == ("a", [])
+        found.append(text := (run.path / "arena/file").read_text())
+        assert (run.path / disk_copy.INDEX).read_text() == text
+        assert disk_copy.is_used(place) == (text == "old")
+        disk_copy.remove(run.path)
+        assert not place.parent.exists()
+        if not was_cut:
+            break
+    assert [text for text, _ in itertools.groupby(found)] == ["old", "new"]
 
 
 @pytest.mark.parametrize(("kind", "is_shared"), [("nfs4", True), ("lustre", True), ("xfs", False)])
