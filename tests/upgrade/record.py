@@ -32,6 +32,7 @@ def failing_uploads(
             times=None,
         )
         site.endpoint = proxy.url
+        site.settings = '[[rules]]\npath = "**"\nfsync = "local"\n'  # old times wait like moves
         yield
 
 

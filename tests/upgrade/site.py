@@ -1,6 +1,7 @@
 """Mounts with their bucket, directory store and keys in etcd, all of which can be recorded and restored."""
 
 import contextlib
+import hashlib
 import io
 import json
 import lzma
@@ -48,6 +49,12 @@ class ReleaseMount(Mount):
     @property
     def index(self) -> Path:
         return self.run_dir / self.name / "index/index.sqlite"
+
+    @property
+    def copy(self) -> Path:
+        """The copy on the disk, as docs/internals/formats.md names it."""
+        folder = hashlib.sha256(bytes(self.run_dir)).hexdigest()[:8]
+        return Path(self.env["CKPTFS_UNSAVED_DIR"], folder, self.name)
 
     @contextlib.contextmanager
     def full_ram(self):
@@ -128,10 +135,15 @@ class Site:
                 for name, mount in self.mounts.items()
                 if mount.index.exists()
             },
+            "copies": {
+                name: _read_files(mount.copy, "**/*")
+                for name, mount in self.mounts.items()
+                if mount.copy.exists()
+            },
         }
         path.write_bytes(lzma.compress(msgspec.msgpack.encode(recording)))
 
-    def restore(self, release: str, scenario: str) -> None:
+    def restore(self, release: str | Path, scenario: str) -> None:
         """Restores a recording."""
         recording = read_recording(release, scenario)
         self.name, s3 = recording["name"], self.rgw.owner
@@ -155,6 +167,10 @@ class Site:
             run.make()
             arena.mount(run.path, 1 << 30)
             _write_files(run.path, files)
+        for name, files in recording.get("copies", {}).items():
+            if name not in recording["arenas"]:
+                self.node(name).copy.mkdir(mode=0o700, parents=True)
+                _write_files(self.node(name).copy, files)
 
     def set_keys(self, keys: dict[bytes, bytes]) -> None:
         """Replaces the cluster's keys in etcd."""
@@ -171,7 +187,7 @@ class Site:
             mount.close()
 
 
-def read_recording(release: str, scenario: str) -> dict:
+def read_recording(release: str | Path, scenario: str) -> dict:
     data = lzma.decompress((RECORDINGS / release / f"{scenario}.xz").read_bytes())
     return msgspec.msgpack.decode(data)
 
