@@ -1,7 +1,7 @@
 """Judges whether the owner of a claim or a note lives, for mounts, jobs and the login node. Pure.
 
 Invariants:
-- Only proof gives ENDED. A SILENT owner may return, so its successor must allow for that (fs.storage.ownership).
+- Only proof gives ENDED. A SILENT owner may return, so its successor must fence it (fs.storage.ownership).
 - An age compares two clocks, and also grows during an outage of the store. So a caller that takes a claim must have
   watched its silence (fs.storage.owner.Owner.expiry).
 """
@@ -32,7 +32,7 @@ class SilenceLimit(NamedTuple):
     watched_s: float
 
 
-EXPIRY = SilenceLimit(EXPIRED_S, 0)  # of a claim that the caller leaves alone, or shares
+EXPIRY = SilenceLimit(EXPIRED_S, 0)  # of a claim that the caller leaves alone
 NEXT_JOB = SilenceLimit(OVERDUE_S, WATCH_S)  # a job follows another job
 LOGIN_JOB = SilenceLimit(SILENT_S, SILENT_S)  # the login node waits for a job that reports,
 LOGIN_MOUNT = SilenceLimit(EXPIRED_S, SILENT_S)  # for any other owner,

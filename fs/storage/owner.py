@@ -22,7 +22,6 @@ from fs.storage.liveness import LifeEvidence, SilenceLimit, judge_life
 from fs.storage.process import Process
 
 STORE_FORMAT = 1  # of object metadata and of the hidden objects
-MAX_SHARERS = 16
 UNDECODABLE = msgspec.DecodeError, RecursionError, UnicodeError
 # A read-only node of a cluster still needs the store, because it uploads for the other nodes.
 HOW_TO_READ = "to read beside it, pass --read-only without --new-cluster, --join or --cluster"
@@ -73,7 +72,6 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 class Owner(msgspec.Struct, frozen=True):
     """The owner of a store. *id*: ID of the arena, or of the cluster. *process*: None for a cluster.
 
-    *sharers*: the IDs of the jobs that may write without the claim, the oldest first, and since when (ns).
     *term_s*: for how long another must watch this record stay the same, before it takes the store.
     """
 
@@ -83,13 +81,12 @@ class Owner(msgspec.Struct, frozen=True):
     renewed_ns: int = 0
     released: bool = False
     format: int = STORE_FORMAT
-    sharers: dict[str, int] = {}
     cluster: ClusterAddress | None = None
     term_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = TERM_S
 
     @property
     def expiry(self) -> SilenceLimit:
-        """The record's age counts only for a job, whose term is shorter: it gets its claim back if it lives."""
+        """The record's age counts only for a job, whose term is shorter: it renews more often."""
         return SilenceLimit(max(TERM_S, self.term_s), self.term_s)
 
     @classmethod
@@ -112,14 +109,6 @@ class Owner(msgspec.Struct, frozen=True):
         # Its container was restarted. A reboot is no proof, because two machines can have one host name.
         has_left = self.name == other.name and self.process.boot_id == other.process.boot_id
         return LifeEvidence(self.age_s(), has_left=has_left)
-
-    def with_sharer(self, owner_id: str) -> Owner:
-        sharers = self.sharers | {owner_id: time.time_ns()}
-        return msgspec.structs.replace(self, sharers=dict(list(sharers.items())[-MAX_SHARERS:]))
-
-    def without_sharer(self, owner_id: str) -> Owner:
-        sharers = {one: since_ns for one, since_ns in self.sharers.items() if one != owner_id}
-        return msgspec.structs.replace(self, sharers=sharers)
 
     def age_s(self) -> float:
         return max(0, time.time_ns() - self.renewed_ns) / 1e9
@@ -194,13 +183,10 @@ def last_owner(store: ObjectStore) -> str:
     return ""
 
 
-def release_ended(
-    store: ObjectStore, owner_id: str, new_id: str = "", *, may_return: bool = False
-) -> bool:
+def release_ended(store: ObjectStore, owner_id: str, new_id: str = "") -> bool:
     """Releases the claim of an owner whose mounts have all ended. Returns False if the store has another one.
 
-    *new_id*: takes its place as the last owner. *may_return*: there is no proof of its end.
-    Raises StoreError, Owned.
+    *new_id*: takes its place as the last owner. Raises StoreError, Owned.
     """
     data, info = store.read(OWNER_KEY, OWNER_BYTES)
     require_known_format(store, data)
@@ -208,10 +194,6 @@ def release_ended(
     if owner is None or owner.id != owner_id:
         return False
     record = msgspec.structs.replace(owner, id=new_id or owner_id, released=True)
-    if not may_return:
-        record = record.without_sharer(owner_id)
-    elif not owner.released:
-        record = record.with_sharer(owner_id)
     if record != owner:
         store.put(OWNER_KEY, msgspec.json.encode(record), {}, info.etag)
     return True

@@ -6,10 +6,8 @@ Invariants:
   A job can lose the store at any time, to its next start. So it changes nothing `FENCE_S` after its last read.
 - A new mount may take the store if its owner has unmounted or ended. Otherwise it must watch the record stay the same
   for a whole term, or stay missing if the store shows that a cluster has used it. A job's launcher does that watching.
-- Silence does not prove that a job has ended. So a job that loses its claim by silence stays in the record as a
-  *sharer*. If it returns, it takes the claim back, and a successor that still runs becomes a sharer too. Both then
-  write, and keep each other's files (replicator.writeback.transfer.proof). A new mount without a job, and --take-over,
-  end all shares.
+- Silence does not prove that a job has ended. If it returns and finds another owner, it never writes again, and stops
+  (mount.node.others.pauses).
 - The record is replaced only if it is still the one that was read, so one of two simultaneous claims fails.
 - A cluster that heals itself has generations. Only the elected node of the record's generation changes objects, and
   it renews the claim when it is elected. Only its agents write a missing record again.
@@ -33,7 +31,6 @@ from fs.safety_times import (
     JOB_RENEW_S,
     LOOK_S,
     RENEW_S,
-    RETURN_S,
     VALID_S,
     WATCH_S,
 )
@@ -45,7 +42,7 @@ from fs.storage.base import (
     StoreRefused,
     lacks_space,
 )
-from fs.storage.liveness import EXPIRY, Life, LifeEvidence, Silence, SilenceLimit, judge_life
+from fs.storage.liveness import LifeEvidence, Silence, SilenceLimit, judge_life
 from fs.storage.nested_stores import find_nested, prefixes_above
 from fs.storage.owner import (
     HOW_TO_READ,
@@ -83,16 +80,12 @@ _KEY_AT = {
 }  # position of the key that a call changes
 
 
-class Replaced(StoreRefused):
-    """Another owner has taken the store for good."""
-
-
 class Ownership:
     """Claims an object store for one owner and renews the claim.
 
     - *knows*: the arena was the last owner, and has recorded the contents of the store.
     - *takes_over*: replace any other owner.
-    - *is_job*: the claim can end before it expires, and can be shared.
+    - *is_job*: the claim can end before it expires.
     - *earlier_ids*: of the arena (fs.metadata.store_identity). A record with one of them is its own.
     """
 
@@ -116,8 +109,8 @@ class Ownership:
         self._read_s = float("-inf")
         self._is_owner = False
         self._valid_until_s = float("-inf")
-        self._refusal = self._replaced = self._rival = ""
-        self._sharers: dict[str, int] = {}  # as of the last renewal
+        self._refusal = self._replaced = ""
+        self.successor = ""  # the name of the owner that has taken the store
         self._failure: StoreError | None = None
         self._has_searched_all = False
         self._generation: Generation | None = None  # in which this node was last elected
@@ -125,7 +118,6 @@ class Ownership:
         self.created_s = time.monotonic()
         self.missed_ns = 0  # when this owner has last found its record missing
         self.inherited: list[str] = []  # warnings about files that the last owner has left
-        self.waiting: list[str] = []  # a warning while calls wait for another job
         # a release waits for a renewal, and a second release for the first: the process exits after it
         self._writing = trio.Lock()
         self._free_prefixes: set[str] = set()  # directories without a live owner of their own
@@ -138,7 +130,7 @@ class Ownership:
         """Becomes the owner, or renews the claim. Blocks.
 
         Raises StoreError if the store does not answer, Owned if another mount has it, and OwnerUnknown until further
-        calls tell. An owner that was replaced never claims the store again, unless it is a sharer.
+        calls tell. An owner that was replaced never claims the store again.
         """
         if self._replaced:
             raise Owned(self._replaced)
@@ -151,7 +143,6 @@ class Ownership:
             or judge_life(LifeEvidence(found.age_s(), has_left=found.released)).is_over
             or (found.id, found.process) != (self._me.id, self._me.process)
         )
-        is_new = is_new and not (self._is_owner and found and self._is_junior_to(found))
         if is_new:
             self.require_no_nesting()
         try:
@@ -183,9 +174,8 @@ class Ownership:
 
     def _renew(self, found: Owner | None, etag: str) -> None:
         began_s, record = time.monotonic(), self._next_record(found)
-        if record != found:
-            self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
-        self._valid_until_s, self._sharers = began_s + VALID_S, record.sharers
+        self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
+        self._valid_until_s = began_s + VALID_S
 
     def _next_record(self, found: Owner | None) -> Owner:
         """Returns the record that follows a claimable one."""
@@ -194,36 +184,7 @@ class Ownership:
             if self._generation is not None:
                 address = msgspec.structs.replace(address, led_ns=me.renewed_ns)
             return msgspec.structs.replace(me, cluster=address)
-        if found is None or not self._is_job:
-            return me
-        mine = msgspec.structs.replace(me, sharers=found.sharers)
-        if found.id == me.id:
-            return mine
-        if self._takes_over and not self._may_share(found):
-            return me
-        if self._may_share(found) and me.id not in found.sharers:
-            return found.with_sharer(found.id).with_sharer(me.id)
-        if self._is_junior_to(found):
-            return found  # the older of two running jobs has the claim
-        has_ended = judge_life(found.evidence_for(me)) is Life.ENDED
-        return mine if has_ended else mine.with_sharer(found.id)
-
-    def _is_junior_to(self, found: Owner) -> bool:
-        order = [one for one in found.sharers if one in (found.id, self._me.id)]
-        return order == [found.id, self._me.id] and not found.may_be_replaced_by(self._me)
-
-    def _may_share(self, found: Owner) -> bool:
-        """Returns whether this job may write although the record names another."""
-        if not self._is_job:
-            return False
-        if self._me.id in found.sharers:
-            return True
-        if self._is_owner:
-            # A directory checks the old record before the rename, and the silent job was paused between the two.
-            return found.id in self._sharers and found.id not in found.sharers
-        # The launcher has just found that job silent, and it has returned before this mount.
-        is_new = not (self._was_last_owner or self._takes_over)
-        return is_new and found.id in found.sharers and not found.may_be_replaced_by(self._me)
+        return me
 
     def _require_claimable(self, found: Owner | None) -> None:
         store = self._store.describe()
@@ -232,15 +193,11 @@ class Ownership:
                 f"{store}: other nodes have restarted the cluster's etcd; this node follows them by itself"
             )
         if found is not None and found.id != self._me.id:
-            if self._may_share(found):
-                if not self._rival:
-                    self._rival = found.name
-                    log.warning("%s", self._sharing_text())
-                return
             if self._is_owner:
                 advice = "unmount one of the two, then remount the other with --take-over"
                 if self._generation is not None:
                     advice = "this node joins the next cluster by itself"
+                self.successor = found.name
                 self._replaced = f"{store} was taken over by {found.name}: {advice}"
                 raise Owned(self._replaced)
             if not self._takes_over:
@@ -256,10 +213,11 @@ class Ownership:
 
     def _require_expired(self, owner: Owner) -> None:
         evidence = owner.evidence_for(self._me)._replace(watched_s=self._silence.watched_s)
-        term_s = owner.expiry.total_s  # also for a job, which a mount leaves no way back
-        if judge_life(evidence, EXPIRY if self._is_job else SilenceLimit(term_s, term_s)).is_over:
+        term_s = owner.expiry.total_s
+        limit = owner.expiry if self._is_job else SilenceLimit(term_s, term_s)
+        if judge_life(evidence, limit).is_over:
             return
-        if self._is_job or evidence.exists or self._silence.was_broken:
+        if evidence.exists or self._silence.was_broken:
             raise Owned(owner.refusal(self._store), STORE_OWNED)
         raise OwnerUnknown(waiting_for(self._store, owner, term_s), STORE_OWNED)
 
@@ -334,14 +292,10 @@ class Ownership:
     def _release(self) -> None:
         self._valid_until_s = float("-inf")
         found, etag = self._read()
-        if found is not None and self._is_superseded(found, self._generation):
-            return
-        if found is not None and found.id == self._me.id:
-            found = msgspec.structs.replace(self._next_record(found), released=True)
-        elif found is None or self._me.id not in found.sharers:
-            return
-        self._store.put(OWNER_KEY, msgspec.json.encode(found.without_sharer(self._me.id)), {}, etag)
-        note_release(self._store)
+        if found and found.id == self._me.id and not self._is_superseded(found, self._generation):
+            record = msgspec.structs.replace(self._next_record(found), released=True)
+            self._store.put(OWNER_KEY, msgspec.json.encode(record), {}, etag)
+            note_release(self._store)
 
     async def run(self, is_active: Callable[[], bool] = lambda: True) -> None:
         """Renews the claim until cancelled. *is_active*: whether this node renews the claim of its cluster."""
@@ -407,38 +361,18 @@ class Ownership:
         """Raises StoreError if the next start of a job has taken the store. Blocks."""
         if self._is_job and (now_s := time.monotonic()) - self._read_s > FENCE_S:
             try:
-                self._require_claimable(found := self._read()[0])
+                self._require_claimable(self._read()[0])
             except Owned as error:
                 raise StoreRefused(str(error)) from None
-            # the other job must be able to see that this one is back, which the next renewal shows
-            if found and found.id != self._me.id and not self._is_junior_to(found):
-                raise StoreError(
-                    f"{self._store.describe()}: taking the ownership lease back from {found.name}"
-                )
             self._read_s = now_s
 
-    def is_shared(self) -> bool:
-        """Returns whether another job may have written to the store beside this one. Blocks. Raises StoreError."""
-        if self._rival or not self._is_job:
-            return bool(self._rival)
-        try:
-            self._require_claimable(found := self._read()[0])
-        except Owned as error:
-            raise Replaced(str(error)) from None
-        return bool(self._rival) or (found is not None and self._me.id in found.sharers)
+    def look(self) -> None:
+        """Brings `successor` up to date. Blocks. Raises StoreError."""
+        with contextlib.suppress(Owned):
+            self._require_claimable(self._read()[0])
 
     def expects_return(self) -> bool:
-        """Returns whether a job that has lately been silent may still need its unfinished files in the store."""
-        since_ns = (at_ns for one, at_ns in self._sharers.items() if one != self._me.id)
-        return time.time_ns() - max(since_ns, default=0) < RETURN_S * 1e9
-
-    def has_met_rival(self) -> bool:
-        """Like `is_shared`, as of the last read of the record."""
-        return bool(self._rival) or self._me.id in self._sharers
-
-    def has_company(self) -> bool:
-        """Returns whether another job may be uploading now, as of the last renewal."""
-        return self._me.id in self._sharers and len(self._sharers) > 1
+        return False
 
     def require_not_nested(self, key: str) -> None:
         """Raises StoreRefused if a key is in the store of another live mount. Blocks."""
@@ -456,15 +390,7 @@ class Ownership:
 
     def warnings(self) -> list[str]:
         """Returns the warnings for `ckptfs status`."""
-        if self._refusal:
-            return [f"uploads stopped: {self._refusal}"]
-        return [self._sharing_text(), *self.waiting] if self._rival else self.waiting
-
-    def _sharing_text(self) -> str:
-        return (
-            f"two jobs have used {self._store.describe()}, because one was paused when the other started; the other "
-            f"is {self._rival}; both upload their files: if both save one name, look for .NAME.conflict-*"
-        )
+        return [f"uploads stopped: {self._refusal}"] if self._refusal else []
 
 
 class OwnedStore:
@@ -491,16 +417,5 @@ class OwnedStore:
         return guarded
 
 
-def is_shared(store: object) -> bool:
-    """Like `Ownership.is_shared`, for any store."""
-    return isinstance(store, OwnedStore) and store.ownership.is_shared()
-
-
-def has_met_rival(store: object) -> bool:
-    """Like `Ownership.has_met_rival`, for any store."""
-    return isinstance(store, OwnedStore) and store.ownership.has_met_rival()
-
-
-def has_company(store: object) -> bool:
-    """Like `Ownership.has_company`, for any store."""
-    return isinstance(store, OwnedStore) and store.ownership.has_company()
+def has_company(_: object) -> bool:
+    return False

@@ -35,8 +35,6 @@ from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
-from fs.storage.base import HIDDEN
-from fs.storage.boards import DirectoryBoard
 from fs.syscalls import exit_with_parent
 from fs.threads import run_in_thread
 from fs.writers.recording import RecordingVfs
@@ -316,19 +314,8 @@ def main() -> None:
             last_drain.before_statfs,
         )
     pauses = None
-    if (
-        resources.claim is not None
-        and arguments.get("covers_store")
-        and core.settings.store_directory
-    ):
-        ops.gate = pauses = Pauses(
-            DirectoryBoard(Path(core.settings.store_directory, HIDDEN)),
-            Path(arguments["run_dir"]),
-            resources.claim.ownership,
-            core.paths,
-            node.coordinator,
-            is_fresh=resources.fresh,
-        )
+    if resources.claim is not None and resources.is_job:
+        ops.gate = pauses = Pauses(Path(arguments["run_dir"]), resources.claim.ownership)
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
         trio.run(_serve, node, session, arguments, link, control, last_drain, earlier, pauses)

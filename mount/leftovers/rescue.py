@@ -123,7 +123,7 @@ def _policy_of(aside: RunDir) -> Policy:
     return Policy(active.read(aside).settings.at(aside.mountpoint()).rules)
 
 
-async def _upload(aside: RunDir, index: Index) -> tuple[list[LeftVersion], str]:
+async def upload_aside(aside: RunDir, index: Index) -> tuple[list[LeftVersion], str]:
     """Returns the versions that the store has now, and the URL of their folder. Raises one of ERRORS."""
     if (store := store_of(aside, index)) is None:
         raise CkptfsError("the settings no longer lead to their store")
@@ -144,7 +144,7 @@ def _upload_and_free(run: RunDir, aside: RunDir) -> None:
     """Raises one of ERRORS."""
     by_owner: dict[int, list[LeftVersion]] = {}
     with opened(aside, locks=False) as index:  # a lock would keep its user from erasing it
-        copied, url = trio.run(_upload, aside, index)
+        copied, url = trio.run(upload_aside, aside, index)
         for contents in copied:
             attr = index.attr(contents.node)
             for uid in {os.getuid(), attr.uid if attr else os.getuid()}:

@@ -70,7 +70,7 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
         say_error(bare_line(directory, obstacle))
         opening.warn(["without a mount, --read-only does not keep the job from writing"])
         starting.close()
-        return _run_bare(group, mount.command, view, directory, obstacle)
+        return _run_bare(group, mount.command, view, directory, obstacle, None)
 
     with contextlib.ExitStack() as stack:
         presence, entry = StartPresence(directory), None
@@ -119,7 +119,6 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
                 raise
 
         # 3. Mount, once the last owner of the store has ended: with its RAM, or else empty.
-        mount.session = meeting.session
         team = form_team(meeting, mount)
         stack.callback(team.close)
         stack.enter_context(processes.guarded(guard.__name__, run.name, lock_fd))
@@ -140,10 +139,14 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
         stack.enter_context(drain.exit_at_unheard_ctrl_c())
         restart = RestartRule(mount, team, ended, is_wanted=arguments.restart_follows)
         leave = JobDeparture(mount, team, relay, ended, options)
+        if mount.is_replaced():
+            return leave.replaced()
         tell_of_end(mount, team, ended, restart, presence, relay)
         status = await_other_commands(mount, team, ended, restart, leave, kills=kills)
         if status is not None:
             return status  # this node has left early, because launchers act only on an exit
+        if mount.is_replaced():
+            return leave.replaced()
         if team.is_dropped:
             return leave.dropped()
 
@@ -161,6 +164,8 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
             upload = drain.last_upload(run, mount.patience.umount_drain_s, team)
 
         # 6. Leave: report, unmount, free the memory, and release the store.
+        if mount.is_replaced():
+            return leave.replaced()
         if team.is_dropped:
             return leave.dropped()
         return leave.after_upload(upload, keeps=keeps, is_unwritten=is_unwritten)
@@ -208,13 +213,13 @@ def _run_bare(
     view: JobView,
     directory: Path,
     obstacle: str,
-    session: str = "",
+    session: str | None,
 ) -> int:
-    """*obstacle*: is told again after the command, unless it is "". *session*: see Bare."""
+    """*obstacle*: is told again after the command, unless it is "". *session*: see Bare; None: it only reads."""
     opening.release()
     processes.stop_fork_server()
     last_line = obstacle and bare_line(directory, obstacle, "this job ran")
-    order = Bare(bytes(directory), os.fsencode(last_line), session)
+    order = Bare(bytes(directory), os.fsencode(last_line), session or "", session is not None)
     if group is not None:
         return group.run_bare(order)
     view.covered = None

@@ -16,7 +16,6 @@ from mount.run.node.namespace_view import JobView
 from mount.run.output.relay import Relay
 from mount.run.team.team import Team
 from mount.system import preload
-from mount.system.exit_status import EXIT_BUSY
 
 WATCH_S = 1.0
 
@@ -61,7 +60,7 @@ def run_command(
         team.watch()
     relay.start()
     end_prefetch = start_prefetch(mount, team.meeting, view.covered or mount.path)
-    was_deleted = has_yielded = False
+    was_deleted = was_replaced = False
     while (status := command.wait(WATCH_S)) is None:
         if not was_deleted and (was_deleted := mount.is_deleted()):
             say_error(f"{mount.run.path}: deleted, so the job cannot save any more; restart it")
@@ -70,21 +69,13 @@ def run_command(
                 say_error(f"the command has failed on node {min(failed)}; stopping it here")
             team.note_signal()
             kills = False
-        # After a warm start, the earlier job can upload nothing any more.
-        if presence.returned and not (has_yielded or mount.is_warm):
-            name = f"job {presence.returned.job}" if presence.returned.job else "the last job"
-            say_error(
-                f"{view.covered}: {name} was only paused, and shares no locks with this job; stopping this one; "
-                "check what both have done, and start it again"
-            )
+        if not was_replaced and (was_replaced := bool(mount.run.successor())):
             command.terminate()
-            team.note_signal()
-            has_yielded = True
         presence.note_signal(command.signalled_s)
         if math.isfinite(command.signalled_s):
             team.note_signal()
     end_prefetch()
-    return CommandEnd(status or EXIT_BUSY * has_yielded, began_ns, command.signalled_s)
+    return CommandEnd(status, began_ns, command.signalled_s)
 
 
 def _start_command(mount: JobMount, view: JobView, *, preloads: bool) -> processes.UserCommand:

@@ -39,6 +39,7 @@ from mount.system import logind, mounts, namespaces
 from mount.system.exit_status import EXIT_NO_MOUNT
 from mount.system.fuse_device import SOURCE_PREFIX, source_of
 from mount.system.shared_state import ASIDE as ASIDE
+from mount.system.shared_state import FENCE_FILE
 from mount.system.unix_socket import short_address
 
 CONNECT_TIMEOUT_S = 10.0
@@ -266,6 +267,12 @@ class RunDir:
     def is_of_job(self) -> bool:
         """Returns whether `ckptfs run` has made it."""
         return os.path.exists(self.job_mark)
+
+    def successor(self) -> str | None:
+        """Returns who has taken the store from this job, or "". None: after a pause, the worker is asking the store."""
+        with contextlib.suppress(OSError):
+            return (self.path / FENCE_FILE).read_text(errors="replace") or None
+        return ""
 
     def deleted_text(self) -> str:
         """Returns the message for a running mount whose run directory no longer exists."""

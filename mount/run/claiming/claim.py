@@ -1,8 +1,8 @@
 """Spares a job the wait for a claim on its object store that nobody uses any more.
 
 Invariants:
-- A claim ends for good only on proof (fs.storage.liveness). A start that is only silent loses it too, or no job could
-  follow a dead node. But that start takes it back if it returns (fs.storage.ownership).
+- A claim ends at once only on proof (fs.storage.liveness). A start that is only silent loses it too, or no job could
+  follow a dead node. That start stops if it returns (mount.node.others.pauses).
 - A job that has changed nothing leaves the store to a predecessor whose files wait in RAM on other nodes.
 - CLAIM_NOTE describes the start that owns the store. It stays until a job has finished and released the store.
 - A job releases its own claim only if its database has the ID, and all nodes have unmounted.
@@ -113,6 +113,7 @@ class JobClaim:
     """The claim of the mount *run* on a *store*, and its note on the *board* there. *covers*: under --over.
 
     `hint`: ends a message about another owner, which may be a rank of the same job.
+    `follows_silence`: the last owner has lost its claim without proof of its end.
     `is_unwritten`: the job has ended, and no node has changed a file.
     """
 
@@ -133,7 +134,7 @@ class JobClaim:
         self._board = board
         self._silence = Silence()
         self._before: tuple[bytes, str] | None = None
-        self.is_unwritten = False
+        self.is_unwritten = self.follows_silence = False
 
     def _read(self, owner_id: str) -> _ClaimRecord | None:
         with contextlib.suppress(*_ERRORS):
@@ -198,14 +199,16 @@ class JobClaim:
         if follows and record.places and not life.is_over:
             evidence = LifeEvidence(owner.age_s(), watched_s, exists=nodes.answering > 0)
             life = judge_life(evidence, NEXT_JOB)
-        may_return = life is Life.SILENT
-        if not (life.is_over and release_ended(self.store, owner_id, may_return=may_return)):
+        # it may have renewed its claim while its nodes were asked
+        is_over = life is Life.ENDED or (life.is_over and read_owner(self.store) == owner)
+        if not (is_over and release_ended(self.store, owner_id)):
             return owner.refusal(self.store)
         note_release(self.store)
-        if may_return and not nodes.ended:
+        self.follows_silence = life is Life.SILENT
+        if self.follows_silence and not nodes.ended:
             say_error(
                 f"{self.store.describe()}: its last job has been silent for {owner.age_s():.0f} s, so this one starts; "
-                "if that job is only paused, both will upload their files"
+                "if that job is only paused, it fails when it continues"
             )
         return ""
 
@@ -260,12 +263,12 @@ class JobClaim:
         gone, answering = len(ended) + knocks.count(Knock.REFUSED), knocks.count(Knock.ANSWERED)
         return NodeCounts(gone, answering, len(addresses) - gone - answering)
 
-    def succeed(self, last_id: str, new_id: str, *, may_return: bool = False) -> bool:
+    def succeed(self, last_id: str, new_id: str) -> bool:
         """Replaces the last owner, which has ended. Returns False if the store has another. Raises StoreError."""
         self._before = None  # this start uses RAM of an earlier one, or gives it up
         with contextlib.suppress(ObjectMissing):
             # the answer to an earlier attempt may have been lost
-            is_done = release_ended(self.store, last_id, new_id, may_return=may_return)
+            is_done = release_ended(self.store, last_id, new_id)
             return is_done or last_owner(self.store) == new_id
         return False
 

@@ -58,8 +58,7 @@ class OtherStarts:
     """Follows the starts on *board* other than *me*. Create it before the nodes meet.
 
     `earlier`: the IDs of those that had mounted by then. `paused`: of those that are silent, but provably exist,
-    with the time of that proof. `overruled`: of the other jobs that count as dead only for their silence, with the time
-    of their notes.
+    with the time of that proof.
     """
 
     def __init__(self, board: DirectoryBoard, me: JobStart, claim: JobClaim) -> None:
@@ -68,7 +67,6 @@ class OtherStarts:
         self._claim = claim
         self._silences: dict[str, Silence] = {}
         self.paused: dict[str, float] = {}
-        self.overruled: dict[str, float] = {}
         self._knock_s = 0.0
         self.earlier: set[str] = set()
         with contextlib.suppress(OSError):
@@ -85,10 +83,7 @@ class OtherStarts:
         for start, touched_s in read_starts(self._board).items():
             if start.id == self._me.id:
                 continue
-            self.overruled.pop(start.id, None)
-            if (life := self._life_of(start, touched_s)).is_over:
-                if life is Life.SILENT and start.job != self._me.job:
-                    self.overruled[start.id] = touched_s
+            if self._life_of(start, touched_s).is_over:
                 remove_start(self._board, start)
             else:
                 starts.append(start)
@@ -196,9 +191,7 @@ class JobEntry:
             self.survey = survey = survey_nodes(meeting, self._run, settings, obstacle)
             if meeting.is_first:
                 session = meeting.session if meeting.step.job_nodes else ""
-                self._me = replace(
-                    self._me, places=survey.places, session=session, view=meeting.session
-                )
+                self._me = replace(self._me, places=survey.places, session=session)
                 turn = Turn(Action.CONTEND) if takes_over else self._decide(meeting)
                 self._announce(turn)
                 action, why = self._with_reason(turn, why_bare)
@@ -300,9 +293,9 @@ class JobEntry:
         """Tells the other starts."""
         action, cause = turn
         if action is Action.JOIN and cause is not None:
-            self._me = replace(self._me, session=cause.session, view=cause.session)
+            self._me = replace(self._me, session=cause.session)
         phase = {Action.BARE: Phase.BARE, Action.CONTEND: None}.get(action, Phase.STARTING)
-        self._presence.keep(self._me, phase, dict(self._others.overruled))
+        self._presence.keep(self._me, phase)
         if action is Action.MOUNT:
             with contextlib.suppress(OSError):
                 remove_forgotten(self._board)

@@ -65,10 +65,7 @@ def remove_forgotten(board: DirectoryBoard) -> None:
 
 
 class StartPresence:
-    """The note of this start in the store *directory*. It does nothing on a node that has not called `keep`.
-
-    `returned`: a start that this one has taken for dead, and whose command runs again.
-    """
+    """The note of this start in the store *directory*. It does nothing on a node that has not called `keep`."""
 
     def __init__(self, directory: Path) -> None:
         self._board = DirectoryBoard(directory / HIDDEN)
@@ -76,8 +73,6 @@ class StartPresence:
         self._phase: Phase | None = None
         self._signalled_s = -math.inf
         self._is_closed = False
-        self._overruled: dict[str, float] = {}
-        self.returned: JobStart | None = None
         self._changed = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -107,9 +102,9 @@ class StartPresence:
             self._board.write(name, text, is_public=True)
             os.utime(path, times_s, follow_symlinks=False)
 
-    def keep(self, start: JobStart, phase: Phase | None, overruled: dict[str, float]) -> None:
-        """Shows a start until `close`. *phase*: None for no note until `enter`. *overruled*: as in OtherStarts."""
-        self._phase, self._overruled = phase, overruled
+    def keep(self, start: JobStart, phase: Phase | None) -> None:
+        """Shows a start until `close`. *phase*: None for no note until `enter`."""
+        self._phase = phase
         self._thread = threading.Thread(target=self._beat, args=[start], daemon=True)
         self._thread.start()
 
@@ -129,19 +124,9 @@ class StartPresence:
             if phase is Phase.RUNNING and time.monotonic() - self._signalled_s < LAST_SAVE_S:
                 phase = Phase.STOPPING
             self.show(None if phase is None else replace(start, phase=phase))
-            if self._overruled and self.returned is None:
-                self._look_for_return()
             self._changed.wait(BEAT_S)
             self._changed.clear()
         self.show(None)
-
-    def _look_for_return(self) -> None:
-        with contextlib.suppress(OSError):
-            for start, touched_s in read_starts(self._board).items():
-                # the note of a dead colleague may have stayed
-                has_beaten = self._overruled.get(start.id, touched_s) != touched_s
-                if has_beaten and start.phase in (Phase.RUNNING, Phase.BARE):
-                    self.returned = start
 
     def close(self) -> None:
         self._is_closed = True

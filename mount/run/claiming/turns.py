@@ -33,7 +33,6 @@ class JobStart(msgspec.Struct, frozen=True):
     places: of its nodes (mount.run.claiming.claim.place_of)
     session: of its cluster, if further steps can join that
     process: on its first node
-    view: the session whose mount it uses
     """
 
     id: str
@@ -43,7 +42,6 @@ class JobStart(msgspec.Struct, frozen=True):
     places: frozenset[str] = frozenset()
     session: str = ""
     process: Process | None = None
-    view: str = ""
 
     @property
     def has_mounted(self) -> bool:

@@ -138,6 +138,20 @@ class JobDeparture:
         self._save_to_disk()
         return EXIT_NOT_DURABLE
 
+    def replaced(self) -> int:
+        """Leaves after another job has taken this one for dead. In their places, its files could undo later work."""
+        from mount.run.leftovers.freeing import rescue  # slow to import
+
+        mount = self._mount
+        self._relay.finish(has_failed=False, is_hurried=True)
+        say_error(
+            f"{mount.settings.durable}: taken over by {mount.run.successor()} while this job was paused or cut off; "
+            "the two share no locks, so this one has stopped; check what both have done"
+        )
+        self._close(erase=False, releases=False, halts=True)
+        rescue(mount.run)
+        return EXIT_NOT_DURABLE
+
     def without_files(self) -> int:
         """Leaves after another program has deleted the mount's files in RAM."""
         say_error(self._mount.run.deleted_text())

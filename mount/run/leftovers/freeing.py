@@ -11,7 +11,11 @@ import shlex
 import shutil
 import signal
 import sys
+from collections.abc import Collection
 from functools import partial
+from pathlib import Path
+
+import trio
 
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
@@ -19,6 +23,8 @@ from fs.policy.rules import Policy
 from fs.storage.owner import last_owner
 from mount.config import active
 from mount.console.output import say
+from mount.leftovers.reboots import save_one
+from mount.leftovers.rescue import upload_aside
 from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
 from mount.lifecycle import MountBusy, discard_arena, rename_aside
 from mount.run.node import opening, places, unmounting
@@ -28,7 +34,7 @@ from mount.run.restart.surviving import retire_state
 from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import EARLIER_STATE, OWNERS_FILE
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
-from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, folder_for
+from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, LeftVersion, folder_for
 
 LIMIT_S = 120  # for this program; the next job with one of its stores waits for its lock
 _S3_FLAGS = {"endpoint_url": "--s3-endpoint", "region": "--s3-region", "profile": "--s3-profile"}
@@ -48,7 +54,21 @@ def set_aside(run: RunDir) -> RunDir:
     return aside
 
 
-def free_aside(aside: RunDir, reason: str = "") -> str:
+def rescue(run: RunDir) -> None:
+    """Copies the unsaved files of a job that has lost its store to a folder there, or else to the disk."""
+    places.remove_default_mountpoint(run)
+    aside, copied = set_aside(run), list[LeftVersion]()
+    for _ in range(2):  # the holder of a replica may be faster
+        with contextlib.suppress(*ERRORS), opened(aside) as index:
+            copied, url = trio.run(upload_aside, aside, index)
+            warn(f"this job had left {describe(copied)}; they are now in {url}" if copied else "")
+            break
+    warn(free_aside(aside, rescued={path for one in copied for path in one.paths}))
+    if aside.has_data() and (outcome := save_one(aside)):
+        warn(outcome.describe())
+
+
+def free_aside(aside: RunDir, reason: str = "", rescued: Collection[Path] = ()) -> str:
     """Frees RAM that no start will use. Returns a warning about the files that stay, or ""."""
     because = f"; they are not used, because {reason}" if reason else ""
     try:
@@ -59,7 +79,7 @@ def free_aside(aside: RunDir, reason: str = "") -> str:
         policy = Policy(settings.at(aside.mountpoint()).rules) if is_same_run else None
         with opened(aside) as index:
             left = LeftoverFiles(aside.arena, index, store_of(aside, index)).keep_only_unsaved(
-                policy
+                policy, rescued
             )
             folder = folder_for(first_owner(index))
         if not left:

@@ -7,7 +7,7 @@ Invariants:
 - No command starts unless all nodes consent. A node that refuses leaves the meeting, which ends the others.
 - The step has its turn meanwhile (mount.run.claiming.entry), so no other start mounts.
 - No RAM is freed. To a later start, this job is a program that has changed the directory. The store gets a new owner
-  only to complete an interrupted upload.
+  only to complete an interrupted upload, or to fence a job that may only be paused.
 """
 
 import contextlib
@@ -82,11 +82,12 @@ def _require_no_newer_save(mount: JobMount, obstacle: str) -> None:
 def _follow_last_owner(mount: JobMount, directory: Path, own_places: Collection[str]) -> None:
     """Waits until no mount uploads to a directory, and completes the last upload. Raises CkptfsError, OSError."""
     assert mount.claim is not None
-    if (
-        mount.takes_over
-        or not patiently(partial(mount.claim.await_predecessor, own_places, "", {})).id
-    ):
+    if mount.takes_over:
         return
+    if not (last := patiently(partial(mount.claim.await_predecessor, own_places, "", {})).id):
+        return
+    if mount.claim.follows_silence:
+        patiently(partial(mount.claim.succeed, last, f"{last}+bare"))
     from mount.login.claim import claimed  # slow to import
     from mount.login.store import PlainStore
 

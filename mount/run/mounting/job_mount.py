@@ -30,11 +30,11 @@ from mount.run.leftovers.leftovers import retire
 from mount.run.node import unmounting
 from mount.run.node.job_mark import JobMark
 from mount.run.node.places import state_directory
-from mount.run.node.processes import JobError, pause_start, run_ckptfs
+from mount.run.node.processes import POLL_S, JobError, is_interrupted, pause_start, run_ckptfs
 from mount.run.node.start_waits import NOTICE_S, WaitNotice
 from mount.system import fuse_device, mounts
 from mount.system.run_dir import RunDir
-from mount.system.shared_state import BOARD_FILE, OWNERS_FILE, SESSION_FILE
+from mount.system.shared_state import BOARD_FILE, FENCE_FILE, OWNERS_FILE
 from mount.system.small_files import replace_text
 
 RETRY_S = 5.0
@@ -75,7 +75,6 @@ class JobMount:
         self.is_warm = False
         self._is_cluster = False
         self._board = ""  # the text of BOARD_FILE
-        self.session = ""  # of SESSION_FILE
         self._options = [*options, "--name", run.name, "--json"]
         if "metrics" not in loaded.origins:
             self._options += ["--metrics", ""]  # jobs share nodes
@@ -200,7 +199,7 @@ class JobMount:
     def _make_run_directory(self) -> None:
         self.run.make()
         self.mark.write(self.run)
-        (self.run.path / SESSION_FILE).write_text(self.session)
+        (self.run.path / FENCE_FILE).unlink(missing_ok=True)
         if self._board:
             (self.run.path / BOARD_FILE).write_text(self._board, errors="surrogateescape")
         else:
@@ -253,6 +252,15 @@ class JobMount:
     def is_deleted(self) -> bool:
         """Returns whether another program has deleted the files of the running mount."""
         return not (self.run.has_data() and presence.exists(self.run.path / "lock"))
+
+    def is_replaced(self) -> bool:
+        """Returns whether another job has taken the store. After a pause, it waits until that is known."""
+        notice = WaitNotice(NOTICE_S)
+        while (successor := self.run.successor()) is None and self.run.is_live():
+            notice.update("the store, to learn whether another job has started during a pause")
+            if is_interrupted(POLL_S):
+                break
+        return bool(successor)
 
     def close_deleted(self) -> None:
         """Unmounts without the run directory. The supervisor then exits. Raises CkptfsError, OSError."""

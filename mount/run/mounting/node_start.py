@@ -101,11 +101,7 @@ class NodeStart:
 
     def _succeed(self, owner_id: str) -> bool:
         claim = self._mount.claim
-        # A warm start continues the last one, so no node of that may write any more.
-        may_return = owner_id != self._warm_id
-        return claim is None or patiently(
-            partial(claim.succeed, self._last.id, owner_id, may_return=may_return)
-        )
+        return claim is None or patiently(partial(claim.succeed, self._last.id, owner_id))
 
     def _record(self, owner_id: str, plan: StartPlan, offers: list[RamOffer]) -> None:
         self._mount.record_claim(owner_id, {plan.names[one.node]: one.place for one in offers})

@@ -188,7 +188,7 @@ class TaskGroup:
             with self._lock:
                 for task in sorted(self.tasks, key=lambda task: task.arrived.rank):
                     self.dismiss(task, order)
-                    order = Bare(order.directory, session=order.session)
+                    order = Bare(order.directory, session=order.session, has_turn=order.has_turn)
                 self._is_open = self._is_open and self.awaits_tasks(GATHER_S)
             keep_code()
         return 0

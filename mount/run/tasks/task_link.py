@@ -53,12 +53,13 @@ class Start(msgspec.Struct, tag=True):
 class Bare(msgspec.Struct, tag=True):
     """To a task: run the command on the directory itself, without a mount. Then print *last_line*, if any.
 
-    *session*: that of the step, if a failed command stops the others.
+    *session*: that of the step, if a failed command stops the others. *has_turn*: no mount may run beside it.
     """
 
     directory: bytes
     last_line: bytes = b""
     session: str = ""
+    has_turn: bool = False
 
 
 class Terminate(msgspec.Struct, tag=True):

@@ -164,8 +164,7 @@ class QuorumWatch:
         except StoreError:
             self._locked_looks = 0  # the other nodes cannot read the board either
             raise
-        writers = [*owner.sharers, *([] if owner.released else [owner.id])]
-        return all(writer.partition("-")[0] != self._meeting.session for writer in writers)
+        return owner.released or owner.id.partition("-")[0] != self._meeting.session
 
     def _had_time_to_object(self) -> bool:
         """Returns whether nodes with a quorum would have dropped this one. They look once its heartbeat has stopped."""

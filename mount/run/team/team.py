@@ -169,7 +169,8 @@ class Team:
         meeting.mark(stage)
         knock_s = time.monotonic() + FIRST_KNOCK_S
         for pause_s in pauses(timeout_s):
-            if not self.behind(stage) or not self._mount.run.is_live() or self.is_interrupted:
+            has_mount = self._mount.run.is_live() and not self._mount.run.successor()
+            if not (self.behind(stage) and has_mount) or self.is_interrupted:
                 return
             self.is_interrupted = is_interrupted(pause_s)
             lost = self._peers.lost  # first: a node marks its last stage, and then stops

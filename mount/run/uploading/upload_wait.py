@@ -136,7 +136,7 @@ class UploadWait:
             self._look_if_due()
             if self._team.has_lost_etcd:
                 raise CkptfsError(NO_QUORUM)
-            if self._has_ctrl_c():
+            if self._has_ctrl_c() or self._run.successor():
                 raise CkptfsError("interrupted")
             if time.monotonic() > end_s:
                 raise CkptfsError(f"no answer of {self._silent or 'the store'} in umount_drain_s")
@@ -152,7 +152,7 @@ class UploadWait:
             self._counted_s = self._looked_s
             if self._uploads is not None and not self._silent:
                 self.standstill.note(self._uploads, passed_s, is_copying=self._is_copying)
-        if not self._run.is_live() or self._team.has_lost_etcd:
+        if not self._run.is_live() or self._team.has_lost_etcd or self._run.successor():
             return True
         is_stuck = self.standstill.stuck_s > self._stuck_limit_s
         return is_stuck or time.monotonic() > self._end_s or self._has_ctrl_c()

@@ -37,12 +37,11 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.object_metadata import MAX_VERSION
-from fs.storage.ownership import has_met_rival, is_shared
 from fs.threads import run_in_thread
 from fs.types import PROVISIONAL, Attr, Source
 from replicator.writeback.context import TransferContext
 from replicator.writeback.transfer.confirmations import not_confirmed_by_listing
-from replicator.writeback.transfer.proof import KnownObject, is_from_ckptfs, unless_touched
+from replicator.writeback.transfer.proof import KnownObject, unless_touched
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -91,10 +90,7 @@ def _ask_for_each(
         if is_unreachable.is_set():
             return StoreError(f"{store.url(found.key)}: the store does not answer")
         try:
-            info = unless_touched(store, found, store.head(found.key))
-            if info.etag != found.etag and is_from_ckptfs(info):
-                is_shared(store)  # brings `has_met_rival` up to date
-            return info
+            return unless_touched(store, found, store.head(found.key))
         except StoreError as error:
             if not isinstance(error, ObjectMissing | StoreRefused):
                 is_unreachable.set()
@@ -232,7 +228,7 @@ class ObjectCheck:
             self._records.renew(found._replace(etag=answer.etag))
         elif isinstance(answer, ObjectInfo | ObjectMissing) and await self._activity.follows(found):
             return  # a user has removed STOP, which must not return
-        elif self._is_outdated(found, answer) or self._is_of_rival(answer):
+        elif self._is_outdated(found, answer):
             self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):
             if isinstance(answer, ObjectInfo):
@@ -308,11 +304,6 @@ class ObjectCheck:
         is_here = self._records.is_publisher()  # other nodes know only the names that they use
         is_file_or_link = stat.S_ISREG(found.mode) or stat.S_ISLNK(found.mode)
         return is_file_or_link and (attr is not None or not is_here)
-
-    def _is_of_rival(self, answer: ObjectInfo | StoreError) -> bool:
-        return (
-            isinstance(answer, ObjectInfo) and is_from_ckptfs(answer) and has_met_rival(self._store)
-        )
 
     async def _restore(self, found: StoredObject) -> None:
         url = self._store.url(found.key)

@@ -40,7 +40,6 @@ from fs.storage.directory.updated_files import updates_of
 from fs.storage.intents import INTENTS, Intent, NameChange, remove_intent
 from fs.storage.manifests import spare_key, write_record
 from fs.storage.object_metadata import metadata_of
-from fs.storage.ownership import is_shared
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.writers.writes import Writer
 from replicator.saves.book import KeptSeries
@@ -395,12 +394,6 @@ class Switch:
         await for_each(links, put, 1)
         if await self.ino_of(move.source) != ino:
             raise CutOutdated("another program has moved a directory above it")
-        # Another job may have removed it during a pause. Later files then make it again, even with the same inode.
-        asking = partial(is_shared, self.transfer.store)
-        if await self.transfer.caller.attempt(move.key, "reading", asking):
-            for name in move.names:
-                if not await self.ino_of(move.source + name):
-                    raise CutOutdated("another job has removed a part of it")
         return ino
 
     async def _put_hidden(self, directory: PlainDirectory, move: Move, found: Difference) -> None:

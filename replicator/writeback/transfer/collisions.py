@@ -18,7 +18,6 @@ MAX_KEPT, MAX_SHOWN = 50, 5
 SHOWN_S = 86_400.0
 
 OVERWRITTEN = "was also written by another program, whose version is kept beside it"
-OF_TWO_JOBS = "was saved by two jobs; the earlier version is kept beside it"
 OF_COLLEAGUE = "belonged to another user, whose version is kept beside it"
 NOT_DELETED = (
     "is not deleted in the store, because another program has changed it; check and delete it there"

@@ -23,7 +23,6 @@ from fs.storage.directory.updated_files import (
     fingerprint,
 )
 from fs.storage.object_metadata import is_symlink, parse_metadata
-from fs.storage.ownership import is_shared
 
 LOCK_TRIES, LOCK_POLL_S = 20, 0.1  # the owner of a lock may only be reading
 _SQLITE = b"SQLite format 3\0"
@@ -96,7 +95,7 @@ class UpdateCheck:
     def _is_foreign(self, etag: str) -> bool:
         with contextlib.suppress(StoreError):
             now = self._store.head(self._file.key).etag
-            return now != etag and not is_mixed(etag) and (is_plain(now) or is_shared(self._store))
+            return now != etag and not is_mixed(etag) and is_plain(now)
         return False
 
     def _head(self, key: str) -> ObjectInfo | None:

@@ -56,7 +56,6 @@ from fs.storage.object_metadata import (
     metadata_of,
     parse_metadata,
 )
-from fs.storage.ownership import is_shared
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
@@ -682,12 +681,6 @@ class ObjectWriter:
                 is_wanted = wanted and KnownObject.of(transfer.objects, wanted).matches(info)
                 wanted = wanted if is_wanted else moving[info.etag]._replace(key=key)
             found = None if info is None else self._identify(info, old, wanted)
-            if found is not None and found is not old and not found.ino:
-                asking = partial(is_shared, transfer.store)
-                if await transfer.caller.attempt(key, "asking for", asking):
-                    found = (
-                        old  # the unknown version may be another job's, which the next change keeps
-                    )
             if info is not None and found is None and old is not None:
                 log.warning(
                     "%s was replaced by another program, and stays", transfer.store.url(key)

@@ -9,13 +9,9 @@ Invariants:
 - In a directory that the mount covers, new contents replace any file, as without ckptfs. A file that is not ours to
   replace is kept beside them.
 - But a database that another program has changed keeps its name (replicator.writeback.transfer.lost_updates).
-- If two jobs share the store (fs.storage.ownership), the later save of a name has it, as without ckptfs. The earlier
-  one is kept beside it, unless the later job knew it.
 - A version never replaces the object that has replaced it.
 """
 
-import contextlib
-import hashlib
 import logging
 import stat
 from collections.abc import Callable
@@ -24,11 +20,10 @@ from typing import NamedTuple
 
 from fs.checkpoints.kinds import POINTER, kind_of
 from fs.checkpoints.pointers import MAX_POINTER_BYTES
-from fs.metadata.object_table import UNKNOWN_MTIME_NS, ObjectTable, StoredObject
+from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.storage.base import (
     ABSENT,
     KeyTaken,
-    ObjectChanged,
     ObjectInfo,
     ObjectMissing,
     ObjectProtected,
@@ -39,18 +34,14 @@ from fs.storage.base import (
 )
 from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import is_plain
-from fs.storage.directory.outside_changes import NAME_BYTES
 from fs.storage.directory.shared_logs import is_mixed
-from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.directory.updated_files import LOCK, updates_of
-from fs.storage.object_metadata import is_symlink, key_part, parse_metadata, rights_as_metadata
-from fs.storage.ownership import is_shared
+from fs.storage.object_metadata import is_symlink, parse_metadata, rights_as_metadata
 from replicator.writeback.transfer.collisions import (
     FORKED,
     INTERLEAVED,
     NOT_DELETED,
     OF_COLLEAGUE,
-    OF_TWO_JOBS,
     OVERWRITTEN,
     PROTECTED,
     Collision,
@@ -101,8 +92,6 @@ class GuardedChange:
         self._key = key
         self._old = old
         self._parts = recorded_parts(objects, key)
-        self._saved_ns = 0 if wanted is None else wanted.mtime_ns
-        self._later: ObjectInfo | None = None  # the copy of another job's later save
         self._expect: str | None = ABSENT if old is None else old.etag
         self._deletes = wanted is None
         self._is_link = wanted is not None and stat.S_ISLNK(wanted.mode)
@@ -129,30 +118,6 @@ class GuardedChange:
 
     def _is_older_tracker(self, info: ObjectInfo) -> bool:
         return self._is_new and self._is_tracker and 0 < info.size <= MAX_POINTER_BYTES
-
-    def _is_of_other_job(self, store: ObjectStore, info: ObjectInfo) -> bool:
-        is_saved = self._is_saved or (self._is_new and self._is_link)
-        if not is_saved or any(known.matches(info) for known in self._known):
-            return False
-        return (is_from_ckptfs(info) or is_symlink(info.meta)) and is_shared(store)
-
-    def _keep_other(self, store: ObjectStore, info: ObjectInfo) -> None:
-        kept = _copy_beside(store, info)
-        if UNKNOWN_MTIME_NS != self._saved_ns < _saved_ns(info):
-            # `latest` of step 3 has waited in RAM, and the other job is at step 9
-            self._later = kept
-        else:
-            self._report(OF_TWO_JOBS, kept.key.rpartition("/")[2])
-
-    def _yield_name(self, store: ObjectStore, later: ObjectInfo) -> None:
-        """Gives the name back to the later save. A request can store its contents only under their own key."""
-        own = store.head(self._key)
-        kept = _copy_beside(store, own)
-        store.copy(later.key, self._key, later.meta, later.etag, own.etag)
-        self._later = None
-        self._report(OF_TWO_JOBS, kept.key.rpartition("/")[2])
-        with contextlib.suppress(StoreError):  # it is only a second name
-            store.delete(later.key, later.etag)
 
     def _report(self, outcome: str, kept: str = "") -> None:
         self.collisions.append(Collision(self._key, outcome, kept))
@@ -213,10 +178,7 @@ class GuardedChange:
             directory.earlier.note(self._key, rights, is_same_file=self._is_in_place)
         for _ in range(ATTEMPTS):
             try:
-                etag = request(self._expect)
-                if self._later is not None:
-                    self._yield_name(store, self._later)
-                return etag
+                return request(self._expect)
             except KeyTaken:
                 info = head_or_none(store, self._key)
             except ObjectProtected:
@@ -226,12 +188,9 @@ class GuardedChange:
                 info = unless_touched(store, self._old, info)
             if info is None:
                 self._expect = ABSENT
-            elif fork and (is_plain(info.etag) or self._is_of_other_job(store, info)):
+            elif fork and is_plain(info.etag):
                 fork()
                 fork, self._expect = None, ABSENT
-            elif self._is_of_other_job(store, info):
-                self._keep_other(store, info)
-                self._expect = info.etag
             elif self._is_ours(info) or (directory is None and self._is_older_tracker(info)):
                 self._expect = info.etag or None  # some services have no ETags for directories
             elif self._deletes:
@@ -248,21 +207,6 @@ class GuardedChange:
                     "rename or delete either the file or the object"
                 )
         raise StoreError(f"{url} keeps changing")
-
-
-def _saved_ns(info: ObjectInfo) -> int:
-    return parse_metadata(info.meta, info.size).mtime_ns or info.modified_ns
-
-
-def _copy_beside(store: ObjectStore, info: ObjectInfo) -> ObjectInfo:
-    """Copies an object to a hidden name in its directory, which is the same at each attempt."""
-    tag = hashlib.sha256(info.etag.encode()).hexdigest()[:16]
-    name = b".%s.conflict-%s" % (last_name(info.key)[:NAME_BYTES], tag.encode())
-    key = parent_of(info.key) + key_part(name)
-    try:
-        return info._replace(key=key, etag=store.copy(info.key, key, info.meta, info.etag))
-    except (ObjectChanged, ObjectMissing) as error:
-        raise StoreError(f"{store.url(info.key)} keeps changing") from error
 
 
 def unless_touched(store: ObjectStore, record: StoredObject, info: ObjectInfo) -> ObjectInfo:

@@ -9,16 +9,14 @@ import pytest
 
 from fs.errors import CkptfsError
 from mount.run.meeting import meeting
-from tests.mount.run.claiming.test_paused_owner import owner_of, pause, resume, take_for_silent
-from tests.mount.run.leaving.test_failed_node import is_stored
+from tests.mount.run.claiming.test_paused_owner import pause, resume
 from tests.mount.run.meeting.test_launchers import board_of, step_of
 from tests.mount.run.mounting.test_paused_start import clock
 from tests.mount.run.team.test_quorum import REPLICATED, net
-from tests.mount.run.test_alone import HOURLY, SAVE
+from tests.mount.run.test_alone import SAVE
 from tests.mount.run.test_cluster import with_etcd
 from tests.mount.run.uploading.test_last_upload import slow
 from tests.support import harness
-from tests.support.waiting import wait_until
 
 __all__ = ["clock", "net", "slow"]
 pytestmark = pytest.mark.long
@@ -36,24 +34,6 @@ def test_ignored_sighup_does_not_make_a_link_flap_fatal(site, net):
     net.heal("a")
     site.flag("end")
     assert (a.wait(), b.wait()) == (0, 0), a.output + b.output
-
-
-@with_etcd
-def test_survivor_stores_its_replicas_in_a_shared_store(site):
-    site.config.write_text(HOURLY)
-    (old,) = site.start_step({"c": "echo ready; await end"})
-    pause([old])
-    old_id = owner_of(site)["id"]
-    take_for_silent(site)
-    a, b = site.start_step({"a": REPLICATED + "await never", "b": "await dead; exit 9"}, step=1)
-    a.until_printed("ready")
-    resume([old])
-    wait_until(lambda: owner_of(site)["id"] == old_id, "the return")
-    a.kill_all()
-    site.flag("dead")
-    assert b.wait() == 9 and is_stored(site, 2), b.output
-    site.flag("end")
-    old.succeeds()
 
 
 @with_etcd

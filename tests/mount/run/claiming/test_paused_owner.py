@@ -6,11 +6,10 @@ import time
 
 import pytest
 
-from fs.safety_times import BEAT_S, GAP_S
+from fs.safety_times import GAP_S
 from fs.storage.directory.store import DirectoryStore
 from fs.storage.owner import release_ended
-from mount.node.others.pauses import WAITING
-from mount.system.exit_status import EXIT_BUSY
+from mount.system.exit_status import EXIT_BUSY, EXIT_NOT_DURABLE
 from tests.mount.run.claiming.test_other_jobs import CLAIM, finish, srun, start_notes, with_etcd
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_directory_is_truth import TOOLS, bare, in_bucket
@@ -21,7 +20,8 @@ pytestmark = pytest.mark.mount
 long = pytest.mark.long
 
 STORE = "ckptfs persist .; ckptfs wait ."
-SHARED = "two jobs have used"
+LOCK = "exec 5> lock; if flock -n 5; then echo won lock; fi; echo ready; await $SLURM_JOB_ID"
+NO_MOUNT = {"SLURM_JOB_NUM_NODES": 2}  # a batch script
 
 
 def owner_of(site):
@@ -46,63 +46,32 @@ def resume(tasks):
 
 def take_for_silent(site):
     """Does what a start on other machines does after 30 s."""
-    assert release_ended(DirectoryStore(str(site.store)), owner_of(site)["id"], may_return=True)
+    assert release_ended(DirectoryStore(str(site.store)), owner_of(site)["id"])
 
 
-@long
-def test_job_uploads_again_after_its_successor(site):
-    first = srun(site, 1, "a", f"save 1; {STORE}; echo ready; await go; save 2")
-    wait_until(lambda: "running" in start_notes(site), "the note")
-    pause(first)
-    second = srun(site, 2, "b", "echo 1 > scores.json")
-    assert "has been silent" in second[0].succeeds()
-    resume(first)
-    site.flag("go")
-    finish(site, *first)
-    assert bare(site.store, "cat latest") == "step_2"
-    assert (
-        bare(site.store, "ls -A").split() == ".ckptfs-tier latest scores.json step_1 step_2".split()
-    )
-    assert (site.is_released(), owner_of(site)["sharers"], site.leftovers()) == (True, {}, [])
+def are_fenced(tasks):
+    for task in tasks:
+        assert task.wait() == EXIT_NOT_DURABLE and "taken over by" in task.output, task.output
 
 
 @pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, with_etcd])])
-def test_two_jobs_keep_their_saves_and_the_later_has_the_name(site, nodes):
+def test_replaced_job_changes_nothing_and_rescues_its_files(site, nodes):
     site.config.write_text(HOURLY)
-    script = f"save 1; {STORE}; save 2 first; echo ready; await go; {STORE}; echo done; await end"
+    script = f"save 1; {STORE}; save 2 first; echo ready; await never"
     pause(first := srun(site, 1, nodes, on_first_node(script)))
     take_for_silent(site)
     script = f"save 2 second; save 3 second; {STORE}; echo ready; await end; echo 1 > scores.json"
     (second,) = srun(site, 2, "c", script)
     second.until_printed("ready")
+    time.sleep(GAP_S * (len(first) > 1))  # otherwise only the elected node asks the store
     resume(first)
-    site.flag("go")
-    first[0].until_printed("done\n")
-    finish(site, *first, second)
-    assert bare(site.store, "cat latest .latest.conflict-* scores.json") == "step_3step_21\n"
-    heads = bare(site.store, "head -qn1 step_2/*.data step_2/.*.conflict-*").splitlines()
+    are_fenced(first)
+    finish(site, second)
+    assert bare(site.store, "cat latest scores.json unsaved-*/latest") == "step_31\nstep_2"
+    heads = bare(site.store, "head -qn1 step_2/*.data unsaved-*/step_2/*.data").splitlines()
     assert heads == ["model 2 second", "optim 2 second", "model 2 first", "optim 2 first"]
-    output = "".join(task.output for task in first)
-    assert "saved by two jobs" in output and SHARED in output and SHARED in second.output
-
-
-@long
-@pytest.mark.parametrize("returns", [True, False])
-def test_successor_stops_if_a_paused_job_goes_on(site, returns):
-    script = "trap 'echo stopped; exit 0' TERM; exec 5> lock; flock -n 5; echo ready; await end"
-    first = srun(site, 1, "a", script)
-    wait_until(lambda: "running" in start_notes(site), "the note")
-    pause(first)
-    (second,) = srun(site, 2, "b", script)
-    second.until_printed("ready")
-    if returns:
-        resume(first)
-        assert second.wait() == EXIT_BUSY and "stopped" in second.output
-        finish(site, *first)
-    else:
-        time.sleep(2 * BEAT_S)
-        first[0].kill_all()
-        finish(site, second)
+    assert "they are now in" in "".join(task.output for task in first)
+    assert ([*site.store.rglob("*.conflict-*")], site.leftovers()) == ([], [])
 
 
 def wins_of(*tasks):
@@ -118,7 +87,7 @@ def test_job_that_continues_wins_no_claim_of_its_successor(site, nodes, successo
         if ln -s me link; then echo won symlink; fi; if ln id-$SLURM_JOB_ID hard; then echo won link; fi
         if mv -T todo/task done/$SLURM_JOB_ID; then echo won rename; fi"""
     begin = "touch deep/id-$SLURM_JOB_ID; ls -R"
-    script = f"{begin}; {STORE}; echo ready; await go; {claims}; mkdir own-$SLURM_PROCID"
+    script = f"trap '' TERM; {begin}; {STORE}; echo ready; await go; {claims}"
     first = srun(site, 1, nodes, script)
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
@@ -126,35 +95,35 @@ def test_job_that_continues_wins_no_claim_of_its_successor(site, nodes, successo
     take_for_silent(site)
     # its files stay in RAM until its end
     site.config.write_text(HOURLY)
-    second = srun(site, 2, "c", f"trap '' TERM; {begin}; {claims}; echo ready; await end")[0]
+    second = srun(site, 2, "c", f"{begin}; {claims}; echo ready; await end")[0]
     second.until_printed("ready")
     if successor == "ended":
         site.flag("end")
         second.succeeds()
     site.flag("go")
     resume(first)
-    if successor == "running":
-        wait_until(lambda: any(WAITING in task.output for task in first), "the wait")
-    finish(site, *first)
+    are_fenced(first)
+    finish(site, second)
     assert (wins_of(*first), len(wins_of(second))) == ([], 9)
-    assert len([*site.store.glob("deep/own-*")]) == len(nodes)
 
 
 @long
 def test_job_that_continues_takes_no_lock_of_its_successor(site):
     locked = 'flock lock sh -ec \'mkdir "$SHARED/held"; echo locked; $0; rmdir "$SHARED/held"\''
-    first = srun(site, 1, "a", f"touch lock; {STORE}; echo ready; await go; {locked} true")
+    first = srun(
+        site, 1, "a", f"trap '' TERM; touch lock; {STORE}; echo ready; await go; {locked} true"
+    )
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
     hold = site.base / "hold"
     hold.write_text("until [ -e $SHARED/end ]; do sleep 0.05; done")
-    (second,) = srun(site, 2, "b", f"trap '' TERM; {locked} 'sh {hold}'")
+    (second,) = srun(site, 2, "b", f"{locked} 'sh {hold}'")
     second.until_printed("locked")
     site.flag("go")
     resume(first)
-    first[0].until_printed(WAITING)
-    finish(site, *first)
-    assert "locked" in first[0].output
+    are_fenced(first)
+    finish(site, second)
+    assert "locked" not in first[0].output
 
 
 @long
@@ -166,18 +135,15 @@ def test_pause_without_a_successor_costs_no_claim(site, nodes):
     resume(first)
     finish(site, *first)
     assert len(set(wins_of(*first))) == len(wins_of(*first)) == 6
-    assert not any(WAITING in task.output for task in first)
 
 
 @long
-@pytest.mark.xfail(strict=True, reason="the store knows neither locks nor names in RAM")
 def test_successor_wins_nothing_that_the_paused_job_has_won(site):
-    script = "exec 5> lock; if flock -n 5; then echo won lock; fi; echo ready; await $SLURM_JOB_ID"
-    first = srun(site, 1, "a", script)
+    first = srun(site, 1, "a", LOCK)
     wait_until(lambda: "running" in start_notes(site), "the note")
     pause(first)
     site.flag("2")
-    (second,) = srun(site, 2, "b", script)
+    (second,) = srun(site, 2, "b", LOCK)
     second.wait()
     resume(first)
     site.flag("1")
@@ -185,17 +151,32 @@ def test_successor_wins_nothing_that_the_paused_job_has_won(site):
 
 
 @long
-def test_job_keeps_its_store_without_covering_it(site):
+@pytest.mark.parametrize("mounts", [(False, True), (True, False), (False, False)], ids=str)
+def test_paused_job_fails_unless_both_run_without_a_mount(site, mounts):
+    def start(number, has_mount):
+        variables = {"SLURM_JOB_ID": number} | ({} if has_mount else NO_MOUNT)
+        script, options = f'cd "$CKPTFS_DIR"; {LOCK}', ("--mountpoint", str(site.store))
+        return site.start(script, *options, node="ab"[number - 1], **variables)
+
+    pause([first := start(1, mounts[0])])
+    site.flag("2")
+    assert ("won lock" in start(2, mounts[1]).succeeds()) == any(mounts)
+    site.flag("1")
+    resume([first])
+    assert first.wait() == (EXIT_NOT_DURABLE if mounts[0] else EXIT_BUSY * mounts[1]), first.output
+
+
+@long
+def test_job_is_fenced_without_covering_its_store(site):
     begin = f'{TOOLS}cd "$CKPTFS_DIR"; '
     (first,) = site.start_step({"a": f"{begin}save 1; {STORE}; echo ready; await go; save 2 first"})
     pause([first])
     take_for_silent(site)
     site.start_step({"b": f"{begin}save 2 second"}, step=1)[0].succeeds()
-    resume([first])
     site.flag("go")
-    assert SHARED in first.succeeds()
-    heads = bare(site.store, "head -qn1 step_2/model.data step_2/.model.data.conflict-*")
-    assert heads.splitlines() == ["model 2 first", "model 2 second"]
+    resume([first])
+    are_fenced([first])
+    assert bare(site.store, "head -n1 step_2/model.data") == "model 2 second\n"
 
 
 @long
@@ -216,7 +197,7 @@ def test_job_on_the_node_of_a_suspended_one_is_refused(site, nodes):
 
 @long
 @with_etcd
-def test_two_jobs_keep_their_saves_in_a_bucket(site, rgw):
+def test_replaced_job_rescues_its_files_in_a_bucket(site, rgw):
     bucket, options, keys = in_bucket(site, rgw)
     site.config.write_text(HOURLY)
 
@@ -230,17 +211,12 @@ def test_two_jobs_keep_their_saves_in_a_bucket(site, rgw):
         objects = (
             bucket.client.get_object(Bucket=bucket.name, Key=one["Key"])
             for one in listing["Contents"]
+            if one["Key"].endswith("step_2/model.data")
         )
         return [one["Body"].read().splitlines()[0] for one in objects]
 
-    # with `||`, the save goes on if its directory exists
-    script = f"save 1; {STORE}; save 2 first; echo ready; await go; {STORE}; save 4 || false"
-    pause([first := start("a", script)])
-    start("b", f"save 2 second; {STORE}; save 4 second").succeeds()
+    pause([first := start("a", f"save 1; {STORE}; save 2 first; echo ready; await never")])
+    start("b", "save 2 second").succeeds()
     resume([first])
-    site.flag("go")
-    assert SHARED in first.succeeds()
-    assert heads("step_4/model") == [b"model 4"]
-    # A job that has already seen the other's directory overwrites it, as it would without ckptfs.
-    assert "File exists" in first.output or heads("step_4/.model") == [b"model 4 second"]
-    assert heads("step_2/model") + heads("step_2/.model") == [b"model 2 second", b"model 2 first"]
+    are_fenced([first])
+    assert heads("step_2/") + heads("unsaved-") == [b"model 2 second", b"model 2 first"]

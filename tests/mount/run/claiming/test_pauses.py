@@ -1,124 +1,113 @@
 """The calls of a job after a pause, on a virtual clock. test_paused_owner.py has real jobs."""
 
 import errno
-import os
-import time
-from types import SimpleNamespace
 
-import msgspec
 import pytest
 import trio
 import trio.testing
 
 from fs.errors import FsError
-from fs.safety_times import BEAT_S, GAP_S, OVERDUE_S
-from fs.storage.boards import DirectoryBoard
+from fs.safety_times import GAP_S, OVERDUE_S
+from fs.storage.base import StoreError
 from fs.storage.owner import release_ended
 from mount.node.others import pauses
-from mount.protocol.answers import ImportAnswer
-from mount.run.claiming.turns import JobStart, Phase
-from mount.system.shared_state import SESSION_FILE
-from tests.fs.storage.test_shared_claim import job
+from mount.system.run_dir import RunDir
+from tests.fs.storage.test_job_claim import job
 from tests.support.nodes.memory_store import MemoryStore
 
 HOUR_S = 3600
 
 
 class Job:
-    """*stored*: the names that the store has, and the mount has not seen."""
-
-    def __init__(self, path):
-        self.board, self.store, self.stored, self.paused_s = (
-            DirectoryBoard(path),
-            MemoryStore(),
-            set(),
-            0,
-        )
+    def __init__(self, base):
+        self.store, self.run = MemoryStore(), RunDir("job", base)
+        self.paused_s = self.answer_s = 0
+        self.is_down = False
+        self.run.path.mkdir()
         self.ownership = job(self.store, "own")
-        (path / SESSION_FILE).write_text("own")
-        paths = SimpleNamespace(key=lambda _, name: name.decode())
-        self.pauses = pauses.Pauses(self.board, path, self.ownership, paths, self, is_fresh=True)
+        self.pauses = pauses.Pauses(self.run.path, self.ownership)
 
-    async def ask(self, request, retry_s, user):
-        return ImportAnswer(is_added=request.keys[0] in self.stored)
+    async def ask_store(self, function, **_):
+        if self.is_down:
+            raise StoreError("down")
+        function()
+        await trio.sleep(self.answer_s)
 
-    async def beat(self, view, phase=Phase.RUNNING):
-        name = f"{'bare' if phase is Phase.BARE else 'start'}.0.{view}"
-        self.board.write(name, msgspec.json.encode(JobStart(view, phase=phase, view=view)).decode())
-        while True:
-            os.utime(self.board.path / name, (time.time() - HOUR_S - trio.current_time(),) * 2)
-            await trio.sleep(BEAT_S)
+    def lose_store(self):
+        release_ended(self.store, "own")
+        job(self.store, "other")
 
-    async def mkdir_s(self, name=b"task"):
-        """Returns how long a claim takes, up to an hour."""
+    async def open_s(self):
+        """Returns how long a call waits, up to an hour."""
         began_s = trio.current_time()
         with trio.move_on_after(HOUR_S / 10):
-            await self.pauses.claim(1, name, is_new=True)
+            await self.pauses.wait()
             return trio.current_time() - began_s
         return HOUR_S
+
+    async def fails(self):
+        with pytest.raises(FsError) as error:
+            await self.open_s()
+        assert (error.value.errno, self.run.successor()) == (errno.EIO, "other")
 
 
 @pytest.fixture
 def play(tmp_path, monkeypatch):
     own = Job(tmp_path)
-
-    async def call(function, **_):
-        return function()
-
     monkeypatch.setattr(pauses, "_now_s", lambda: trio.current_time() + own.paused_s)
-    monkeypatch.setattr(pauses, "run_in_thread", call)
+    monkeypatch.setattr(pauses, "run_in_thread", own.ask_store)
 
     async def main(story):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(own.pauses.run)
-            nursery.start_soon(own.beat, "own")
-            await trio.sleep(OVERDUE_S + 1)
-            await story(own, nursery)
+            await trio.sleep(OVERDUE_S + 0.5)
+            await story(own)
             nursery.cancel_scope.cancel()
 
     return lambda story: trio.run(main, story, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_only_a_pause_delays_a_claim(play):
-    async def story(own, nursery):
-        own.stored.add("task")
-        assert await own.mkdir_s() == 0
+def test_calls_wait_for_the_store_only_after_a_pause(play):
+    async def story(own):
+        own.is_down = True
+        assert (await own.open_s(), own.run.successor()) == (0, "")
         own.paused_s += OVERDUE_S
-        assert await own.mkdir_s() == pytest.approx(GAP_S, abs=pauses.POLL_S)
-        nursery.start_soon(own.beat, "other")
-        await trio.sleep(OVERDUE_S)
-        assert (await own.mkdir_s(), own.ownership.warnings()) == (0, [])
+        assert (await own.open_s(), own.run.successor()) == (HOUR_S, None)
+        own.is_down, own.answer_s = False, 3 * GAP_S  # a slow answer is no further pause
+        assert await own.open_s() <= own.answer_s + pauses.POLL_S
+        assert (await own.open_s(), own.run.successor()) == (0, "")
 
     play(story)
 
 
-@pytest.mark.parametrize("phase", [Phase.RUNNING, Phase.UPLOADING, Phase.BARE])
-def test_paused_job_waits_for_its_successor_and_loses_its_names(play, phase):
-    async def story(own, nursery):
+def test_first_call_after_a_pause_finds_the_successor(play):
+    async def story(own):
         own.paused_s += OVERDUE_S
-        async with trio.open_nursery() as successor:
-            successor.start_soon(own.beat, "other", phase)
-            assert await own.mkdir_s() == HOUR_S
-            assert own.ownership.warnings() == [pauses.WAITING]
-            successor.cancel_scope.cancel()  # it is killed, so its note stays
-        own.stored.add("task")
-        assert await own.mkdir_s(b"free") < OVERDUE_S
-        with pytest.raises(FsError) as error:
-            await own.mkdir_s()
-        assert (error.value.errno, own.ownership.warnings()) == (errno.EEXIST, [])
+        own.lose_store()
+        await own.fails()
+        release_ended(own.store, "other")
+        await own.fails()
 
     play(story)
 
 
-@pytest.mark.parametrize(("may_return", "code"), [(True, errno.EEXIST), (False, errno.EIO)])
-def test_claim_fails_after_a_successor_that_has_ended(play, may_return, code):
-    async def story(own, _):
+def test_answer_from_before_a_second_pause_does_not_count(play):
+    async def story(own):
+        own.paused_s, own.answer_s = OVERDUE_S, 5
+        await trio.sleep(2)
         own.paused_s += OVERDUE_S
-        release_ended(own.store, "own", may_return=may_return)
-        job(own.store, "other")
-        own.stored.add("task")
-        with pytest.raises(FsError) as error:
-            await own.mkdir_s()
-        assert error.value.errno == code
+        own.lose_store()
+        await own.fails()
+
+    play(story)
+
+
+def test_job_that_was_cut_off_stops_at_its_next_renewal(play):
+    async def story(own):
+        own.lose_store()
+        own.ownership.look()
+        await trio.sleep(pauses.POLL_S)
+        assert own.run.successor() == "other"
+        await own.fails()
 
     play(story)

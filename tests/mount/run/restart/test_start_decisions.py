@@ -10,7 +10,7 @@ from fs.safety_times import OVERDUE_S, TERM_S
 from fs.storage import ownership
 from fs.storage.base import StoreRefused
 from fs.storage.boards import board_in_store
-from fs.storage.owner import Owner, read_owner, release_ended
+from fs.storage.owner import Owner, release_ended
 from mount.config.settings import check_node
 from mount.daemon.bootstrap import certificates, own_address
 from mount.daemon.bootstrap.etcd_process import EtcdProcess
@@ -76,8 +76,8 @@ def test_claim_ends_early_only_on_proof(tmp_path, monkeypatch, ports, job, limit
     ownership.Ownership(store, Owner("old", "old")).claim()
     addresses = dict(zip("abc", ports.split(), strict=False))
     claim_of("7").record("old", dict.fromkeys(addresses, "far-away"), addresses)
-    assert claim_of(job).await_predecessor([], "", {}).id == "old"
-    assert (sum(pauses_s), "old" in read_owner(store).sharers) == (limit_s, limit_s > 0)
+    assert (claim := claim_of(job)).await_predecessor([], "", {}).id == "old"
+    assert (sum(pauses_s), claim.follows_silence) == (limit_s, limit_s > 0)
 
 
 def test_replaced_job_stops_before_its_next_renewal(monkeypatch):
