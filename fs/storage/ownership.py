@@ -371,9 +371,6 @@ class Ownership:
         with contextlib.suppress(Owned):
             self._require_claimable(self._read()[0])
 
-    def expects_return(self) -> bool:
-        return False
-
     def require_not_nested(self, key: str) -> None:
         """Raises StoreRefused if a key is in the store of another live mount. Blocks."""
         if self._has_searched_all or key.startswith(HIDDEN + "/"):
@@ -415,7 +412,3 @@ class OwnedStore:
             return found(*args, **kwargs)
 
         return guarded
-
-
-def has_company(_: object) -> bool:
-    return False

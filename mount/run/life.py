@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from fs.errors import CkptfsError
 from fs.safety_times import CLAIM_S
 from fs.storage.boards import board_in_store
 from mount.console.output import say_error
@@ -64,7 +65,9 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
     mount = prepare_mount(arguments, step, view, run)
     failures.use_store(mount.store)
     directory = view.covered or mount.path
-    options = EndOptions(directory, arguments.restart_follows, kills)
+    options = EndOptions(
+        directory, arguments.restart_follows, kills, step.step not in ("", "batch")
+    )
     if obstacle and mount.claim is None:  # nodes that only read do not meet
         fallback.require_valid_options(mount, arguments.loaded, obstacle)
         say_error(bare_line(directory, obstacle))
@@ -78,7 +81,9 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
         if view.covered is not None and mount.claim is not None:
             entry = JobEntry(directory, run, mount.claim, presence, step)
         else:  # jobs take turns only under --over, so a second one on this node fails at once
-            lock_fd = _reserve_name(stack, mount, step, patience_s=0)
+            if why := _why_no_mount_is_wanted(mount, step):
+                raise CkptfsError(why)  # their files would stay on their own nodes
+            lock_fd = _reserve_name(stack, mount, patience_s=0)
             if settings.store_directory and mount.claim is not None and not mount.takes_over:
                 store = Path(settings.store_directory)
                 JobEntry(store, run, mount.claim, presence, step).require_no_bare_job()
@@ -113,7 +118,7 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
             # the first node of the last job has ended, and this one may still be freeing its memory
             patience_s = CLAIM_S if action in (Action.MOUNT, Action.JOIN) else 0
             try:
-                lock_fd = _reserve_name(stack, mount, step, patience_s, joins=action is Action.JOIN)
+                lock_fd = _reserve_name(stack, mount, patience_s, joins=action is Action.JOIN)
             except BaseException:
                 meeting.close(set())
                 raise
@@ -172,23 +177,15 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
 
 
 def _why_no_mount_is_wanted(mount: JobMount, step: JobStep) -> str:
-    """Call it when no other job uses the directory. Only a mount uploads what an earlier start has left in RAM."""
-
-    def has_ram() -> bool:
-        has_own = os.access(mount.run.path, os.X_OK) and mount.run.has_data()
-        has_own = has_own or bool(other_names.copied_starts(mount.run, mount.settings))
-        return has_own or other_names.last_start(mount.run, mount.settings) is not None
-
-    if (why := allocation.why_ranks_miss_mount(step, mount.command)) and has_ram():
-        with places.reserved(mount.run, CLAIM_S):  # the last job may still be freeing it
-            return "" if has_ram() else why
-    return why
+    """The command `true` only uploads what an earlier start has left in RAM."""
+    if list(mount.command) == ["true"] or mount.settings.read_only:
+        return ""
+    return allocation.why_ranks_miss_mount(step, mount.command)
 
 
 def _reserve_name(
     stack: contextlib.ExitStack,
     mount: JobMount,
-    step: JobStep,
     patience_s: float,
     *,
     joins: bool = False,
@@ -197,8 +194,6 @@ def _reserve_name(
 
     Returns the lock for the guard. *joins*: its job has a mount already.
     """
-    if step.idle_nodes:
-        opening.warn(["only this node of the job gets the mount; start `ckptfs run` with srun"])
     lock_fd = stack.enter_context(places.reserved(mount.run, patience_s))
     mount.require_free_name()
     if not joins:

@@ -28,6 +28,10 @@ HIDDEN = (
     "in this container, ckptfs cannot check whether systemd-logind deletes your files in /dev/shm at a logout "
     "(RemoveIPC)"
 )
+CONTAINER_REMEDY = (
+    "run `loginctl enable-linger` on each node outside of the container, and log out of it; or set CKPTFS_RUN_DIR to a "
+    "tmpfs that has another path in the container"
+)
 HIDDEN_REMEDY = "run `ckptfs doctor` on the node outside of the container"
 _DIRECTORIES = ("usr/lib", "usr/local/lib", "run", "etc")  # a later one overrides an earlier one
 _FALSE = ("0", "no", "n", "false", "f", "off")
@@ -55,6 +59,8 @@ def deletes_at_logout(path: Path, uid: int, root: Path = Path("/")) -> bool:
 
 def prevent_deletion(path: Path, uid: int, tell: Callable[[str], None]) -> str:
     """Lets the user linger if a logout would delete a run directory. Returns the cause and the remedy if that fails."""
+    if is_hidden(path, uid) and may_have_logouts(uid):
+        return f"{HIDDEN}; {CONTAINER_REMEDY}"
     if not deletes_at_logout(path, uid):
         return ""
     import subprocess  # slow to import
@@ -81,6 +87,18 @@ def is_hidden(path: Path, uid: int, root: Path = Path("/")) -> bool:
         return False
     sees_host = _read(root / "proc/1/comm") == "systemd\n"
     return sees_host or namespaces.has_one_user() or os.path.isdir(root / ".singularity.d")
+
+
+def may_have_logouts(uid: int, root: Path = Path("/")) -> bool:
+    """Returns whether the host's processes show no protection from a logout. A container shares /proc."""
+    if _read(root / "proc/1/comm") not in ("systemd\n", ""):  # hidepid leaves only one's own
+        return False
+    groups = "".join(_read(path / "cgroup") for path in root.glob("proc/[0-9]*"))
+    has_logind = "systemd-logind.service" in groups or not _read(root / "proc/1/comm")
+    # without a login, only lingering keeps a user's manager alive
+    return has_logind and (
+        f"user@{uid}.service" not in groups or f"user-{uid}.slice/session-" in groups
+    )
 
 
 def _is_enabled(root: Path) -> bool:

@@ -121,6 +121,35 @@ def test_container_hides_the_setting_for_logouts(
     assert not logind.is_hidden(Path("/tmp/ckptfs"), USER, tmp_path)
 
 
+LOGIND, MANAGER = "system.slice/systemd-logind.service", f"user-{USER}.slice/user@{USER}.service"
+
+
+@pytest.mark.parametrize(
+    ("init", "groups", "is_at_risk"),
+    [
+        ("systemd\n", [LOGIND], True),
+        ("systemd\n", [LOGIND, MANAGER], False),
+        ("systemd\n", [LOGIND, MANAGER, f"user-{USER}.slice/session-4.scope"], True),
+        ("systemd\n", [LOGIND, "user-7.slice/user@7.service"], True),
+        ("systemd\n", [], False),
+        ("", [], True),  # hidepid
+        ("", [MANAGER], False),
+        ("tini\n", [], False),
+    ],
+)
+def test_container_needs_a_sign_of_lingering(tmp_path, init, groups, is_at_risk):
+    create(tmp_path, "proc/1/comm", text=init)
+    for pid, group in enumerate(groups, 2):
+        create(tmp_path, f"proc/{pid}/cgroup", text=f"0::/../../{group}\n")
+    assert logind.may_have_logouts(USER, tmp_path) == is_at_risk
+
+
+def test_container_without_that_sign_gets_no_mount(monkeypatch):
+    monkeypatch.setattr(logind, "is_hidden", lambda *_: True)
+    monkeypatch.setattr(logind, "may_have_logouts", lambda _: True)
+    assert "outside of the container" in logind.prevent_deletion(BASE, USER, print)
+
+
 def test_doctor_says_that_it_cannot_check_logouts(monkeypatch):
     monkeypatch.setattr(namespaces, "true_identity", lambda: namespaces.UserIds(USER, USER))
     monkeypatch.setattr(logind, "deletes_at_logout", lambda *_: False)

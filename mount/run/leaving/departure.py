@@ -11,15 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from mount.cli.report.last_line import last_line
 from mount.cli.unsaved import unsaved_line
-from mount.console.output import count_text, say_error, say_some, say_warnings
+from mount.console.output import say_error, say_some, say_warnings
 from mount.protocol.answers import UnsavedReport
 from mount.protocol.calls import ask_within
 from mount.protocol.client import CLIENT_S
-from mount.protocol.requests import JobEndRequest, UnsavedRequest
+from mount.protocol.requests import JobEndRequest
 from mount.run.leaving.early_exit import EarlyExit
 from mount.run.meeting.meeting import listed
 from mount.run.mounting.job_mount import JobMount
@@ -28,17 +27,18 @@ from mount.run.output import summary
 from mount.run.output.relay import Relay
 from mount.run.running import CommandEnd
 from mount.run.team.team import Team
-from mount.run.uploading.drain import DRAIN_S, UploadResult
+from mount.run.uploading.drain import UploadResult
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from replicator.saves.history.events import JobEnd
 
 
 class EndOptions(NamedTuple):
-    """*directory*: where the command sees the mount."""
+    """*directory*: where the command sees the mount. *is_srun*: Slurm ends the processes that the command leaves."""
 
     directory: Path
     restart_follows: bool
     kill_on_bad_exit: bool
+    is_srun: bool
 
 
 class JobDeparture:
@@ -58,7 +58,7 @@ class JobDeparture:
     ) -> int:
         """Leaves with all nodes but the *silent* ones. *keeps*: the files stay in RAM for the next start."""
         mount, team, began_ns = self._mount, self._team, self._command.began_ns
-        problem, left, period, undeleted = upload
+        problem, left, period, undeleted, has_killed = upload
         speaks, stored = team.speaks, None
         if speaks and mount.uploads:  # all nodes wait for this search, so it begins first
             stored = ThreadPoolExecutor(1).submit(
@@ -68,14 +68,15 @@ class JobDeparture:
         if problem:
             self._say_problem(problem, left)
         status = EXIT_NOT_DURABLE if problem else self._report_conflicts()
+        if has_killed and not (status or self._options.is_srun):
+            say_error("failing, because the output of a background process may be incomplete")
+            status = EXIT_NOT_DURABLE
         end = JobEnd(began_ns, period, frozenset(silent))
         costs = last_line(mount.run, mount.settings, end) if speaks and not problem else ""
         only_uploads = list(mount.command) == ["true"]  # the remedy that messages name
         if speaks and is_unwritten and not (problem or self._command.status or only_uploads):
             say_error(summary.unwritten_line(mount.run, self._options.directory))
         if stored is not None:
-            if not (problem or keeps):
-                self._report_torn()
             for line in undeleted:
                 say_error(f"warning: {line}")
             say_error(stored.result())
@@ -120,7 +121,6 @@ class JobDeparture:
         elif is_restarting:
             say_error(summary.restart_line(mount.run, self._team.upload_command()))
         elif mount.uploads:
-            self._report_torn()
             began_ns = self._command.began_ns
             say_error(summary.stored_line(mount.run, mount.settings, began_ns, is_uploaded=False))
         status = self._report_conflicts()
@@ -177,14 +177,6 @@ class JobDeparture:
         place = self._mount.settings.durable or self._mount.path
         say_error(f"{place}: {problem}; {self._team.fate_of_files()}")
         say_some([unsaved_line(report) for report in left])
-
-    def _report_torn(self) -> None:
-        """Says which files of undone saves the store does not get."""
-        with contextlib.suppress(CkptfsError):
-            answer = ask_within(self._mount.run, UnsavedRequest(ASIDE.encode()), DRAIN_S)
-            if torn := [one for one in answer.unsaved if one.state == "skipped" and one.size_bytes]:
-                files = "over " * bool(answer.next_cookie) + count_text(len(torn), "file")
-                say_error(f"not uploading {files} of an incomplete save, such as {torn[0].key}")
 
     def _report_conflicts(self) -> int:
         """Names the databases that lack commits of this start, or may have failed its command. Returns the status."""

@@ -19,6 +19,8 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
+from fs.metadata.store_identity import earlier_ids
+from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import Policy
 from fs.storage.owner import last_owner
 from mount.config import active
@@ -31,6 +33,7 @@ from mount.run.node import opening, places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of, own_node
 from mount.run.node.start_waits import patiently
 from mount.run.restart.surviving import retire_state
+from mount.system import disk_copy
 from mount.system.run_dir import ASIDE, RunDir
 from mount.system.shared_state import EARLIER_STATE, OWNERS_FILE
 from replicator.cluster.cluster_state import ClusterState, belongs_to_cluster
@@ -100,7 +103,7 @@ def free_aside(aside: RunDir, reason: str = "", rescued: Collection[Path] = ()) 
 
 
 def describe_newer_saves(run: RunDir) -> str:
-    """Describes the saves that only a warm start would find, with remedies; "" for none. Raises one of ERRORS."""
+    """Describes the saves and synced files that only a warm start would find; "" for none. Raises one of ERRORS."""
     unmounting.unmount(run)
     with opened(run, as_copy=True) as index:
         store = store_of(run, index)
@@ -108,7 +111,15 @@ def describe_newer_saves(run: RunDir) -> str:
             return ""
         files = LeftoverFiles(run.arena, index, store)
         newer = files.newer_files()
-        if not (left := list(filter(files.may_be_save, newer))):
+        has_ended_in_order = os.path.exists(run.path / disk_copy.MARK)
+        left = [
+            one
+            for one in newer
+            if has_ended_in_order
+            or files.may_be_save(one)
+            or FileUse.SYNCED in usage_of(index, one.node)
+        ]
+        if not left:
             if newer:
                 opening.warn(
                     [f"this job does not see the RAM of the last start, with {describe(newer)}"]
@@ -160,7 +171,7 @@ def _free_other(run: RunDir) -> str:
 def _owners(run: RunDir, index: Index) -> list[str]:
     with contextlib.suppress(FileNotFoundError):
         return [first_owner(index), *(run.path / OWNERS_FILE).read_text().split()]
-    return [first_owner(index)]
+    return [first_owner(index), *earlier_ids(index)]
 
 
 def _options(run: RunDir, url: str, name: str = "") -> list[str]:

@@ -9,19 +9,19 @@ Invariants:
 
 import contextlib
 import os
+import time
 from functools import partial
 
+from fs.safety_times import CLAIM_S
 from mount.config import active
 from mount.config.settings import ConfigError, Settings
 from mount.lifecycle import MountBusy
 from mount.run.leftovers.leftovers import retire
 from mount.run.node import opening, places, unmounting
 from mount.run.node.job_mark import JobMark, inode_of
-from mount.run.node.processes import pause_start
+from mount.run.node.processes import POLL_S, pause_start
 from mount.system import disk_copy
 from mount.system.run_dir import ASIDE, RunDir, is_valid_name
-
-ENDING_S = 5.0  # the last job may still be unmounting
 
 
 def last_start(own: RunDir, settings: Settings) -> RunDir | None:
@@ -79,23 +79,25 @@ def load_copies(own: RunDir, settings: Settings) -> None:
         opening.warn(restore(run, partial(pause_start, 0)))
 
 
-def take_ram(own: RunDir, settings: Settings, patience_s: float = ENDING_S) -> None:
+def take_ram(own: RunDir, settings: Settings, patience_s: float = CLAIM_S) -> None:
     """Moves the files of the last start to the reserved name *own*, if its job has ended. Raises CkptfsError, OSError.
 
     *patience_s*: for the end of that job.
     """
     load_copies(own, settings)
+    deadline_s = time.monotonic() + patience_s
     while (last := last_start(own, settings)) is not None and last is not own:
-        try:
-            with places.reserved(last, patience_s):
-                if last.is_live():  # its daemons have outlived `ckptfs run`
-                    raise MountBusy(last.name)
+        with places.reserved(last, max(0, deadline_s - time.monotonic())):
+            if not last.is_live():  # its daemons can outlive `ckptfs run`
                 if _has_store(last, settings):  # unless it has uploaded its files meanwhile
                     _rename(last, own)
-        except MountBusy:
-            cause = f"the mount {last.name} on this node still has that store"
-            opening.warn([f"not using the files that only the RAM of the last start has: {cause}"])
-            return
+                continue
+        if time.monotonic() >= deadline_s:
+            raise MountBusy(
+                f"{settings.durable}: the mount {last.name} of an earlier job on this node still has that store, and "
+                f"maybe newer files; run `ckptfs umount {last.name}`, and start again"
+            )
+        pause_start(POLL_S)
     if last is not None and active.read(own).settings.durable != settings.durable:
         unmounting.unmount(own)
         _respell(own, settings.durable)

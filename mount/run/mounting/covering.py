@@ -1,6 +1,5 @@
 """Prepares the directory of `--over`, and warns of programs that fail in its user namespace."""
 
-import contextlib
 import os
 import re
 from collections.abc import Sequence
@@ -9,8 +8,8 @@ from pathlib import Path
 import click
 
 from mount.run.node import opening
+from mount.run.scheduler.allocation import script_at
 
-SCRIPT_BYTES = 64 << 10
 # what fails, and a remedy, by the pattern of a call
 _TOOLS = {
     r"(?:ssh|scp) (?![^;&|\n]*-F)": "ssh may refuse the site's configuration; pass -F /dev/null, or your own",
@@ -42,7 +41,7 @@ def require_directory(path: str, *, may_create: bool) -> None:
 
 def tool_warnings(command: Sequence[str]) -> list[str]:
     """Returns warnings for a command that runs in a user namespace. Also reads its shell script."""
-    text = "\n".join([" ".join(command), *map(_script_at, command[:2])])
+    text = "\n".join([" ".join(command), *map(script_at, command[:2])])
     return [
         f"in the job's user namespace, {warning}"
         for call, warning in _TOOLS.items()
@@ -59,12 +58,3 @@ def tilde_warnings(command: Sequence[str], directory: Path) -> list[str]:
             cause = "unless the command expands the ~ itself, it uses a folder named ~ instead"
             return [f"{word}: {cause}; write $HOME"]
     return []
-
-
-def _script_at(path: str) -> str:
-    if os.path.isfile(path):
-        with contextlib.suppress(OSError), open(path, errors="replace") as file:
-            text = file.read(SCRIPT_BYTES)
-            if path.endswith(".sh") or re.match(r"#!.*sh\b", text):
-                return text
-    return ""

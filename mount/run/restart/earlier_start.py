@@ -13,12 +13,13 @@ from pathlib import Path
 
 import msgspec
 
+from fs import presence
 from fs.cache.arena import DATA
 from fs.metadata.bucket_entries import attr_from_metadata
 from fs.metadata.database import IS_DIRECTORY, Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys
-from fs.metadata.store_identity import arena_id
+from fs.metadata.store_identity import arena_id, earlier_ids, renew_arena_id
 from fs.metadata.usage import FileUse, usage_of
 from fs.storage.base import OWNER_BYTES, OWNER_KEY, ObjectInfo, ObjectStore, StoreError
 from fs.storage.checksums import digest
@@ -37,6 +38,7 @@ from mount.run.restart.store_changes import (
     with_retries,
     word_for,
 )
+from mount.system import disk_copy
 from mount.system.run_dir import RunDir
 from replicator.writeback.leftover_files import series_in
 from replicator.writeback.transfer.collisions import LEFT_BY_KILL, Collision, record_collisions
@@ -60,8 +62,10 @@ def _catch_up(run: RunDir, store: ObjectStore, command: Sequence[str]) -> str:
     uploads = find_pending_uploads(run)
     pending = {report.key for report in (uploads.unsaved + uploads.skipped if uploads else ())}
     with contextlib.closing(Index(run.index / "index.sqlite", check=False)) as index:
-        if last_owner(store) != arena_id(index):
+        if last_owner(store) not in (arena_id(index), *earlier_ids(index)):
             return f"another job has used the {word_for(store)} since, or it was replaced"
+        if presence.exists(run.path / disk_copy.MARK):
+            renew_arena_id(index)  # so that the copy counts no more if a snapshot brings it back
         ram = _NodeRam(index, run.arena / DATA, pending, store)
         verdict = compare_ram(ram, series_in(index), command)
         if not verdict.obstacle:

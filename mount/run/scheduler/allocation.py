@@ -16,6 +16,12 @@ _CPUS = re.compile(r"[0-9]+(?:\(x([0-9]{1,5})\))?")  # "72(x2),36" are three nod
 _OF_STEP = re.compile(r"SLURM_STEP_\w+")
 _OF_RANK = re.compile(r"(GROUP_|PMI_|PET_NODE_|OMPI_COMM_WORLD_)RANK")
 REMOTE_LAUNCHERS = "srun", "ssh", "pdsh", "aprun"
+SCRIPT_BYTES = 64 << 10
+# In a script, ssh mostly fetches data or sends a message.
+_LAUNCH = re.compile(
+    r"(?:^|[;&|({]|\b(?:do|then|else|if|until|while|exec|time))[ \t]*(srun|pdsh|aprun)\s",
+    re.MULTILINE,
+)
 # The file PALS_APINFO begins with its version, and has the number of ranks at this offset (pals_header_t.npes).
 _APINFO = struct.Struct("=i76xi")
 _APINFO_VERSIONS = range(1, 6)
@@ -119,6 +125,10 @@ def time_limit_s(environ: Mapping[str, str]) -> float:
 def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
     """Returns why a command may start ranks that are not its children, and the remedy; or ""."""
     launcher = os.path.basename(command[0])
+    if step.nodes == 1 and step.step in ("", "batch"):  # otherwise srun has started this script
+        lines = [*command[2:3] * launcher.endswith("sh"), *map(script_at, command[:2])]
+        if call := _LAUNCH.search(re.sub(r"(?m)(^|\s)#.*", "", "\n".join(lines))):
+            launcher = call[1]
     if launcher in REMOTE_LAUNCHERS or (step.nodes == 1 and _is_remote_mpi(command[0])):
         return f"the ranks of {launcher} would not see a mount; put `ckptfs run` after {launcher}"
     if step.idle_nodes:
@@ -126,6 +136,16 @@ def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
             "ranks on the job's other nodes would not see a mount; put `ckptfs run` after srun or mpirun, or pass "
             "--nodes 1 if only this node uses the directory"
         )
+    return ""
+
+
+def script_at(path: str) -> str:
+    """Returns the beginning of a shell script; "" for any other word of a command."""
+    if os.path.isfile(path):
+        with contextlib.suppress(OSError), open(path, errors="replace") as file:
+            text = file.read(SCRIPT_BYTES)
+            if path.endswith(".sh") or re.match(r"#!.*sh\b", text):
+                return text
     return ""
 
 

@@ -9,16 +9,19 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
 from mount.console.output import count_text, say_error
 from mount.console.progress import ProgressBar
 from mount.protocol.answers import UnsavedReport
-from mount.protocol.calls import ask_within, ask_worker
+from mount.protocol.calls import ask_within, ask_worker, path_of
 from mount.protocol.client import CLIENT_S
+from mount.protocol.errors import NoSuchFile
 from mount.protocol.requests import (
     CheckpointsRequest,
     DrainRequest,
     JobEndRequest,
+    PersistRequest,
     UnsavedRequest,
 )
 from mount.run.node.processes import is_interrupted
@@ -32,19 +35,21 @@ DRAIN_S = 2.0  # of one request; then signals and the other nodes are checked
 WRITERS_S = 10.0  # for child processes of the command that still have files open
 MONITORS_S = 10.0  # then for all nodes to end them (mount.run.uploading.stray_writers)
 POLL_S = 0.1
+TORN = "its save is incomplete"  # in a reason of replicator.writeback.planning.scheduler
 REPLICAS_S = 60.0  # other nodes may have no room for them
 
 
 class UploadResult(NamedTuple):
     """*problem*: why the store lacks files, or "". *left*: these files, if they are known. *period*: of a success.
 
-    *undeleted*: as in DrainAnswer.
+    *undeleted*: as in DrainAnswer. *has_killed*: a background process was still writing.
     """
 
     problem: str = ""
     left: Sequence[UnsavedReport] = ()
     period: Period | None = None
     undeleted: Sequence[str] = ()
+    has_killed: bool = False
 
 
 def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult:
@@ -54,12 +59,14 @@ def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult
         if team.speaks:  # for its last lines; this is slow, and the upload goes on meanwhile
             importlib.import_module("mount.cli.checkpoints.run_status")
         team.begin_upload()
-        left, undeleted = upload_rest(run, timeout_s, team)
+        with stray_writers.ended_after(run, WRITERS_S) as cut_off:
+            left, undeleted = upload_rest(run, timeout_s, team)
         if left:
             return UploadResult(f"{count_text(len(left), 'change', 'is')} not uploaded", left)
     except CkptfsError as error:
         return UploadResult(f"cannot upload the remaining files: {error}")
-    return UploadResult(period=(began_ns, max(began_ns, time.time_ns())), undeleted=undeleted)
+    period = began_ns, max(began_ns, time.time_ns())
+    return UploadResult(period=period, undeleted=undeleted, has_killed=bool(cut_off))
 
 
 def drain_once(run: RunDir) -> None:
@@ -107,8 +114,7 @@ def upload_rest(
 
     Returns the files that it lacks, and lines about the deleted ones that it keeps.
     """
-    is_quiet = not team.speaks
-    with stray_writers.ended_after(run, WRITERS_S), ProgressBar(TITLE, quiet=is_quiet) as bar:
+    with ProgressBar(TITLE, quiet=not team.speaks) as bar:
         return _upload(run, UploadWait(run, timeout_s, team, bar), team)
 
 
@@ -123,9 +129,10 @@ def _upload(
             if not (left := list(unsaved(run, wait))):
                 # waits for a recovery, whose changes the store needs too
                 wait.ask(CheckpointsRequest(b""))
+                has_more = _persist_torn(wait)
                 answer = wait.ask(DrainRequest(DRAIN_S, confirm=True))  # also writes the manifests
                 left = list(unsaved(run, wait))
-                if not (left or (answer.timed_out and wait.is_delayed())):
+                if not (left or has_more or (answer.timed_out and wait.is_delayed())):
                     return [], answer.undeleted
         except CkptfsError as error:
             if not run.is_live():
@@ -140,6 +147,17 @@ def _upload(
                 raise problem
             return left, []
         time.sleep(POLL_S)
+
+
+def _persist_torn(wait: UploadWait) -> bool:
+    """Orders the upload of truncated files of undone saves, which would have delayed the job. False: it has none."""
+    torn = []
+    with contextlib.suppress(NoSuchFile):
+        reports = wait.ask(UnsavedRequest(ASIDE.encode())).unsaved
+        torn = [one for one in reports if one.state == "skipped" and TORN in one.reason]
+        for report in torn:
+            wait.ask(PersistRequest(os.fsencode(path_of(report.key))))
+    return bool(torn)
 
 
 def unsaved(run: RunDir, wait: UploadWait | None = None) -> Iterator[UnsavedReport]:

@@ -1,6 +1,7 @@
 """Ends the processes that a command has left behind with an open output, like `nvidia-smi -l > gpu.txt &`.
 
 Slurm would kill them at the end of the step. But the step waits for the upload, and the upload for their files.
+Outside of a step they would have finished, so the job then fails.
 
 Invariants:
 - Only processes with CKPTFS_DIR in their environment and a writable descriptor on the mount are killed.
@@ -48,24 +49,23 @@ class _Output(NamedTuple):
 
 
 @contextlib.contextmanager
-def ended_after(run: RunDir, patience_s: float) -> Iterator[None]:
-    """Kills the monitors of a mount if the block takes over *patience_s*."""
-    done = threading.Event()
-    threading.Thread(target=_end_monitors, args=(run, patience_s, done), daemon=True).start()
+def ended_after(run: RunDir, patience_s: float) -> Iterator[set[str]]:
+    """Kills the monitors of a mount if the block takes over *patience_s*. Yields the set that gets their files."""
+    done, told = threading.Event(), set[str]()
+    threading.Thread(target=_end_monitors, args=(run, patience_s, done, told), daemon=True).start()
     try:
-        yield
+        yield told
     finally:
         done.set()
 
 
-def _end_monitors(run: RunDir, patience_s: float, done: threading.Event) -> None:
+def _end_monitors(run: RunDir, patience_s: float, done: threading.Event, told: set[str]) -> None:
     mount = None
     if not done.wait(patience_s):
         with contextlib.suppress(CkptfsError, OSError):
             mount = mounts.info_at(str(run.mountpoint()))
     if mount is None:
         return
-    told: set[str] = set()
     while not done.is_set() and (outputs := _find_outputs(mount.device)):
         stored = _stored_while_open(run) if any(one.may_be_weights(()) for one in outputs) else ()
         if not any(output.may_be_weights(stored) for output in outputs):

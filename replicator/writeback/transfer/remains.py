@@ -26,7 +26,7 @@ from fs.storage.base import (
 )
 from fs.storage.intents import read_intents, remove_intent
 from fs.storage.manifests import Manifest, list_records, read_record, write_record
-from fs.storage.ownership import OwnedStore, has_company
+from fs.storage.ownership import OwnedStore
 from fs.storage.retry import Backoff
 from fs.threads import for_each, run_in_thread
 from replicator.writeback.context import TransferContext
@@ -101,7 +101,7 @@ class Remains:
         async def abort(upload_id: str) -> None:
             await run_in_thread(store.abort, listed[upload_id], upload_id, abandon_on_cancel=True)
 
-        if listed and is_new_owner and not has_company(store):
+        if listed and is_new_owner:
             self._require_finished()
             if isinstance(store, OwnedStore):
                 store.ownership.require()
@@ -114,7 +114,6 @@ class Remains:
             not self.has_intents
             or trio.current_time() < self._due_s
             or not self._transfer.may_commit()
-            or has_company(self._transfer.store)
         ):
             return
         store, self.has_intents = self._transfer.store, False
@@ -151,9 +150,7 @@ class Remains:
             page = await run_in_thread(
                 partial(store.list, SPARE, deep=True), abandon_on_cancel=True
             )
-            strays = [
-                one for one in page.objects if not (objects.get(one.key) or has_company(store))
-            ]
+            strays = [one for one in page.objects if not objects.get(one.key)]
             needed = await run_in_thread(_needed_spares, store, {one.key for one in strays})
             for key, _, etag, *_ in strays:
                 if not (key in needed or objects.get(key) or objects.is_unsure(key)):

@@ -7,6 +7,7 @@ import click
 import pytest
 
 from mount.run.mounting.covering import require_directory, tool_warnings
+from tests.mount.run.claiming.test_other_jobs import srun
 from tests.mount.run.test_directory_is_truth import bare, start_all, start_on
 from tests.support import harness
 from tests.support.waiting import PROGRAM_S, wait_until
@@ -61,17 +62,19 @@ def test_rewritten_log_is_not_mixed_with_other_lines(site):
 
 
 @long
-@pytest.mark.parametrize("nodes", ["a", "ab"])
-def test_monitor_in_the_background_fails_no_job(site, nodes):
+@pytest.mark.parametrize(("nodes", "is_srun"), [("a", True), ("ab", True), ("a", False)])
+def test_killed_monitor_fails_a_job_unless_slurm_would_kill_it(site, nodes, is_srun):
     script = """while :; do echo 97%; sleep 0.2; done > gpu_usage.txt 2>&1 &
         tail -f /dev/null > idle.log &
         sleep 600 > /dev/null 2>&1 & echo $! > "$SHARED/other"
         save 1; save 2; echo ready; { sleep 1; echo late; } > late.txt &"""
-    outputs = [task.succeeds() for task in start_on(site, nodes, script)]
+    script = f"[ $SLURMD_NODENAME = {nodes[-1]} ] || exit 0; {script}" if is_srun else script
+    tasks = srun(site, 1, nodes, script) if is_srun else start_on(site, nodes, script)
+    assert [task.wait() for task in tasks] == [0 if is_srun else 6] * len(nodes)
     other = int((site.base / "other").read_text())
     assert harness.pid_alive(other)
     harness.kill_pid(other)
-    assert "gpu_usage.txt: killing a background process" in outputs[-1]
+    assert "gpu_usage.txt: killing a background process" in tasks[-1].output
     stored = bare(site.store, "head -qn1 gpu_usage.txt late.txt step_2/model.data latest")
     assert stored == "97%\nlate\nmodel 2\nstep_2"
 

@@ -232,6 +232,8 @@ def test_owner_undoes_nothing_of_a_job_without_ckptfs(site, run):
 def test_batch_script_of_several_nodes_gets_no_mount(site):
     task = without_mount(site, 1, "true")
     assert task.succeeds().endswith("only this node uses the directory\non-bare\n")
+    refused = site.start("echo started", SLURM_JOB_ID=2, SLURM_JOB_NUM_NODES=3)  # without --over
+    assert refused.wait() == 1 and "--nodes 1" in refused.output and "started" not in refused.output
 
 
 @pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, with_etcd])])

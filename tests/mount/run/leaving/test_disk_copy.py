@@ -78,6 +78,26 @@ def test_copy_undoes_no_later_job(site, later):
 
 
 @long
+def test_copy_from_a_snapshot_brings_no_deleted_file_back(site):
+    fail(site)
+    snapshot = shutil.copytree(site.home / "a", site.base / "snapshot")
+    site.start('rm -r "$CKPTFS_DIR/step_1"').succeeds()
+    shutil.copytree(snapshot, site.home / "a", dirs_exist_ok=True)
+    site.start('test ! -e "$CKPTFS_DIR/step_1"').succeeds()
+    assert not (site.store / "step_1").exists()
+
+
+@long
+def test_job_without_a_mount_does_not_pass_a_failed_upload(site):
+    place = "--mountpoint", str(site.store)
+    with refusing(site.store / "out"):
+        script = 'echo 1 > "$CKPTFS_DIR/out/scores.json"'
+        assert site.start(script, *place, CKPTFS_UMOUNT_DRAIN_S=0.5).wait() == 6
+    task = site.start("echo started", *place, SLURM_JOB_ID=1, SLURM_JOB_NUM_NODES=3)
+    assert task.wait() == 1 and "out/scores.json" in task.output and "started" not in task.output
+
+
+@long
 def test_damaged_copy_is_an_error_and_no_start_from_an_older_save(site):
     fail(site)
     (place,) = site.home.glob("a/*/job-*")

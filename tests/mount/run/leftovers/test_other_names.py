@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from mount.config import active, loader
+from mount.lifecycle import MountBusy
 from mount.run.leftovers.other_names import last_start, take_ram
 from mount.run.node import places
 from mount.run.node.job_mark import JobMark, inode_of
@@ -16,6 +17,7 @@ from tests.mount.run.restart.test_restart_habits import CD, LATEST, kill_when_re
 from tests.mount.run.test_alone import HOURLY
 from tests.mount.run.test_cluster import with_etcd
 from tests.mount.run.test_directory_is_truth import bare, in_bucket, killed, over, seen_by_all
+from tests.support.waiting import wait_until
 
 long, mount = pytest.mark.long, pytest.mark.mount
 KILLED = f"{AT_RISK}; echo ready; await never"
@@ -75,10 +77,11 @@ def test_the_ram_of_another_user_is_not_found(tmp_path, store, monkeypatch):
 
 def test_the_ram_of_a_job_is_taken_only_after_its_end(tmp_path, store):
     old, new = left_behind(tmp_path, "old", store), RunDir("new", tmp_path / "ram")
-    with places.reserved(old):
+    with places.reserved(old), pytest.raises(MountBusy):
         take_ram(new, loaded(store).settings, 0)
     lock_fd = old.lock()  # its daemons
-    take_ram(new, loaded(store).settings, 0)
+    with pytest.raises(MountBusy, match="ckptfs umount old"):
+        take_ram(new, loaded(store).settings, 0)
     os.close(lock_fd)
     assert (old.has_data(), new.has_data()) == (True, False)
     take_ram(new, loaded(store).settings, 0)
@@ -128,9 +131,9 @@ def test_job_beside_a_live_one_leaves_its_ram_alone(site):
     script = f"{AT_RISK}; echo ready; await done; ckptfs status one --json > $SHARED/status"
     (first := site.start(CD + script, "--name", "one")).until_printed("ready")
     second = site.start(CD + LATEST, "--name", "two")
-    second.until_printed("waiting up to")
+    wait_until(lambda: "the end of another `ckptfs run`" in second.whole_output, "the notice")
     site.flag("done")
     first.succeeds()
-    assert "resumed step_3" in (output := second.succeeds()) and "mount one on this node" in output
+    assert "resumed step_3" in second.succeeds()
     assert json.loads((site.base / "status").read_text())
     assert bare(site.store, "cat latest") == "step_3"

@@ -84,6 +84,22 @@ def test_batch_script_ignores_the_pals_of_its_submitter():
     assert find_tasks(own_variables(environ)).size == 1
 
 
+@pytest.mark.parametrize(
+    ("text", "is_bare"),
+    [
+        ("python prepare.py\nsrun python train.py", True),
+        ("until srun -n4 train; do sleep 1; done", True),
+        ("cd run && time pdsh -w a,b train", True),
+        ("# then srun it\necho use srun next time; ssh login date; python train.py", False),
+    ],
+)
+def test_script_that_launches_ranks_gets_no_mount(tmp_path, text, is_bare):
+    (script := tmp_path / "job.sh").write_text(text)
+    for command in (["bash", str(script)], [str(script)], ["sh", "-c", text]):
+        assert bool(why_ranks_miss_mount(lone_step("a"), command)) == is_bare
+        assert not why_ranks_miss_mount(lone_step("a")._replace(step="0"), command)
+
+
 def test_mpiexec_of_several_nodes_gets_no_mount(tmp_path, monkeypatch):
     monkeypatch.setenv("PBS_NODEFILE", str(tmp_path / "nodes"))
     for hosts, command, is_bare in (("aa", "mpiexec", 0), ("ab", "sh", 0), ("ab", "mpiexec", 1)):

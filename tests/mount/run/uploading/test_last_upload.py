@@ -182,3 +182,22 @@ def test_directory_that_the_job_protects_again_stays_protected(account):
     job = "ls -lR > /dev/null; head -c 1M /dev/zero > final.pt; chmod u+w best; rm best/optim.pt; chmod a-w best"
     output = account.run(f"{before}; {RUN} --over . -- $JOB; stat -c '%n %a' best; ls best", job)
     assert output == "best 555\nw.pt\n"
+
+
+@pytest.mark.mount
+def test_truncated_weights_of_an_undone_save_reach_the_store(site):
+    (program := site.base / "train.py").write_text("""import os, pathlib, pickle, subprocess
+os.chdir(os.environ["CKPTFS_DIR"])
+weights = pickle.dumps(bytes(2_000_000))
+for step in 1, 2, 3:
+    os.mkdir(f"step_{step}")
+    with open(f"step_{step}/model.pt", "wb", 0) as file:
+        file.write(weights[:1_500_000] if step == 3 else weights)
+        if step == 3:
+            os.kill(os.getpid(), 9)
+    subprocess.run(["ckptfs", "wait", "."], check=True)
+""")
+    task = site.start(f"{sys.executable} {program}")
+    assert task.wait() == 137, task.output
+    (torn,) = site.store.glob(".ckptfs-aside/*-recovery/step_3/model.pt")
+    assert (torn.stat().st_size, (site.store / "step_3").exists()) == (1_500_000, False)

@@ -5,7 +5,7 @@ import pytest
 from tests.mount.run.claiming.test_other_jobs import finish, srun
 from tests.mount.run.leftovers.test_leftovers import STORE, in_ram
 from tests.mount.run.test_alone import HOURLY
-from tests.mount.run.test_directory_is_truth import bare, killed, over, start_on
+from tests.mount.run.test_directory_is_truth import bare, killed, over
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.long]
@@ -29,7 +29,7 @@ def test_no_warm_start_goes_on_without_synced_lines(site):
 
 def test_monitor_with_a_large_output_fails_no_job(site):
     monitor = "(exec 5>> samples; seq 400000 >&5; while sleep 0.2; do echo 1 >&5; done) &"
-    (task,) = start_on(site, "a", f"{monitor} echo ready; await stored")
+    (task,) = srun(site, 1, "a", f"{monitor} echo ready; await stored")
     wait_until(lambda: bare(site.store, "tail -n1 samples || true") == "1\n", "the upload")
     site.flag("stored")
     assert "samples: killing a background process" in task.succeeds()
