@@ -496,13 +496,10 @@ class ImportAnswer(Answer):
     """*timed_out*: only a part of the names is imported; ask again.
 
     *is_small*: the publisher follows the whole bucket, so no program has to wait for a listing.
-    *is_added*, *is_removed*: another program has done that to a claimed name, and the mount has not followed yet.
     """
 
     timed_out: bool = False
     is_small: bool = False
-    is_added: bool = False
-    is_removed: bool = False
 
 
 class FsyncAnswer(Answer):

@@ -258,7 +258,6 @@ class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
 
     *listed*: a directory. The answer is `timed_out` while only a part of its new names is added; if *is_awaited*, the
     publisher adds more first.
-    *is_claim*: the answer says whether the store differs from the mount at the only path.
     *unread*: a key, and the mtime of its version, which the job replaces without having read it.
     *updated*: a key to compare before each of its uploads. The last three fields describe it, as in
     fs.storage.directory.updated_files.
@@ -267,7 +266,6 @@ class CompareRequest(Request[answers.ImportAnswer], tag="compare"):
     keys: list[str]
     is_awaited: bool = False
     listed: str | None = None
-    is_claim: bool = False
     unread: tuple[str, int] | None = None
     updated: str = ""
     is_certain: bool = False

@@ -74,14 +74,13 @@ def _read_record(path: Path) -> str:
     return os.readlink(path) if presence.is_symlink(path) else os.fsdecode(path.read_bytes())
 
 
-def _keep_only_closed(directory: Path, *, keeps_open: bool) -> int:
+def _keep_only_closed(directory: Path) -> int:
     """Deletes the files that were never closed, and links the others below `UNSAVED`. Returns their size."""
     for file in directory.glob(f"*{SUFFIX}"):
         try:
             key = _read_record(Path(f"{file}{CLOSED}"))
         except FileNotFoundError:
-            if not keeps_open:
-                file.unlink()
+            file.unlink()
             continue
         names = [os.fsdecode(name_of_part(part)) for part in key.split("/")]
         if ".." not in names and not any("/" in name for name in names):
@@ -279,11 +278,8 @@ class Overflow(Disk):
             raise FsError(error.errno or errno.EIO, f"{self.path}: {error.strerror}") from None
         return None
 
-    def tidy_others(self, in_use: Collection[str], *, keeps_open: bool = False) -> None:
-        """Tidies the overflows whose names are not *in_use*. Call it as the store's new owner, before nodes join.
-
-        *keeps_open*: the previous owner may only be paused, and go on writing.
-        """
+    def tidy_others(self, in_use: Collection[str]) -> None:
+        """Tidies the overflows whose names are not *in_use*. Call it as the store's new owner, before nodes join."""
         with contextlib.suppress(OSError), self._tree.directory(f"{HIDDEN}/") as hidden:
             for name in map(os.fsdecode, os.listdir(hidden)):
                 if not _NAME.fullmatch(name) or name in in_use:
@@ -294,11 +290,9 @@ class Overflow(Disk):
                 ):
                     if os.stat(path).st_uid != os.geteuid():
                         continue
-                    if kept_bytes := _keep_only_closed(
-                        Path(os.fsdecode(path)), keeps_open=keeps_open
-                    ):
+                    if kept_bytes := _keep_only_closed(Path(os.fsdecode(path))):
                         self.left_behind[name] = kept_bytes
-                    elif not keeps_open:
+                    else:
                         shutil.rmtree(os.fsdecode(hidden) + name)
 
     # in place of a local disk

@@ -63,9 +63,6 @@ async def compare(node: Node, request: CompareRequest, job: Job) -> ImportAnswer
                 await watch.compare(path)
         else:
             watch.note(request.keys)
-        if request.is_claim and request.keys:
-            change = await watch.unseen_change(request.keys[0])
-            return ImportAnswer(is_added=change is True, is_removed=change is False)
         if request.listed is not None:
             if request.is_awaited:
                 await watch.add_more(request.listed)

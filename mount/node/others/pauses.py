@@ -82,6 +82,3 @@ class Pauses:
             self._look_at_clock()
         if not self._ownership.successor:
             self._note.unlink(missing_ok=True)
-
-    async def claim(self, parent: int, name: bytes, *, is_new: bool) -> None:
-        await self.wait()

@@ -5,7 +5,6 @@ Invariants:
 - A change counts at once if it is older than SETTLED_S. A newer one is examined again in the next pass.
 """
 
-import contextlib
 import itertools
 import stat
 import time
@@ -15,7 +14,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import PlainDirectory, StoreRefused
+from fs.storage.base import PlainDirectory
 from fs.storage.directory.tree import parent_of
 from fs.storage.object_metadata import key_part
 from fs.threads import in_slices
@@ -62,24 +61,6 @@ class CoveredWatch(StoreWatch):
             await self._visit([self._key_of(path)])
         else:
             self.note([path])
-
-    async def unseen_change(self, path: str) -> bool | None:
-        """Returns True if another program has added a name, False if it has removed it, and otherwise None."""
-
-        def look() -> bool | None:
-            with contextlib.suppress(StoreRefused):
-                return bool(self._store.look_at(path) or self._store.look_at(path + "/"))
-            return None
-
-        objects = self._transfer.objects
-        row = objects.get(key := self._key_of(path))
-        found = await self._transfer.caller.call(path, "reading", look)
-        if objects.get(key) != row or objects.is_unsure(path) or objects.is_unsure(path + "/"):
-            return None
-        attr = self._transfer.paths.find(path)
-        if row is None:
-            return True if found and not (attr or objects.has_below(path + "/")) else None
-        return False if found is False and attr and row.has_contents_of(attr) else None
 
     def is_partial(self, path: str) -> bool:
         """Returns whether the mount has begun to add the new names in a directory, and lacks some."""

@@ -1,7 +1,6 @@
 """Batch scripts with several steps or jobs, which work without `ckptfs run`."""
 
 import os
-import signal
 import time
 from functools import partial
 
@@ -12,7 +11,6 @@ from tests.mount.run.claiming.test_other_jobs import (
     finish,
     has_mount,
     srun,
-    start_notes,
     with_etcd,
 )
 from tests.mount.run.restart.test_warm_start import kill
@@ -94,21 +92,6 @@ def test_first_task_prepares_with_a_run_of_its_own(site):
     has_exited = site.tasks[0].process.poll() is not None
     finish(site, *site.tasks)
     assert has_exited
-
-
-@pytest.mark.timed
-def test_stalled_job_uploads_again_after_an_evaluation(site):
-    script = "await go; echo 1 > late.pt; ckptfs wait --timeout 20s . || true; echo done; await no"
-    (trainer,) = srun(site, 1, "a", script)
-    trainer.until_printed("on-mount")
-    wait_until(lambda: "running" in start_notes(site), "the note")
-    trainer.signal_all(signal.SIGSTOP)
-    srun(site, 2, "b", "true")[0].wait()
-    trainer.signal_all(signal.SIGCONT)
-    site.flag("go")
-    trainer.until_printed("done\n")
-    trainer.kill_all()
-    assert (site.store / "late.pt").exists()
 
 
 @known("steps share a mount only as different nodes of a cluster")
