@@ -55,7 +55,7 @@ def prepare_process(
     """
     settings, step, obstacle = arguments.loaded.settings, arguments.step, ""
     if step.rank == 0:
-        opening.warn(arguments.loaded.warnings)
+        opening.warn(_warnings(arguments.loaded))
     view = JobView(_covered_store(settings, arguments.mountpoint))
     if view.covered is not None:
         step = allocation.in_shared_directory(step, os.environ)
@@ -120,6 +120,14 @@ def _prevent_logout_loss(settings: Settings, *, may_run_bare: bool) -> str:
     if problem and not may_run_bare:
         raise CkptfsError(problem)
     return problem
+
+
+def _warnings(loaded: loader.LoadedSettings) -> list[str]:
+    warnings = list(loaded.warnings)
+    uid = namespaces.true_identity().uid
+    if logind.is_hidden(base_dir(uid), uid) and not logind.sees_host():
+        warnings.append(f"{logind.HIDDEN}; {logind.HIDDEN_REMEDY}")
+    return warnings
 
 
 def _covered_store(settings: Settings, mountpoint: Path | None) -> Path | None:

@@ -85,13 +85,18 @@ def is_hidden(path: Path, uid: int, root: Path = Path("/")) -> bool:
     """
     if not may_delete(path, uid) or os.path.isdir(root / "run/systemd/system"):
         return False
-    sees_host = _read(root / "proc/1/comm") == "systemd\n"
-    return sees_host or namespaces.has_one_user() or os.path.isdir(root / ".singularity.d")
+    has_systemd = _read(root / "proc/1/comm") == "systemd\n"
+    return has_systemd or namespaces.has_one_user() or os.path.isdir(root / ".singularity.d")
+
+
+def sees_host(root: Path = Path("/")) -> bool:
+    """Returns whether /proc has the processes of a host with systemd. With hidepid, it has only the user's own."""
+    return _read(root / "proc/1/comm") in ("systemd\n", "")
 
 
 def may_have_logouts(uid: int, root: Path = Path("/")) -> bool:
     """Returns whether the host's processes show no protection from a logout. A container shares /proc."""
-    if _read(root / "proc/1/comm") not in ("systemd\n", ""):  # hidepid leaves only one's own
+    if not sees_host(root):
         return False
     groups = "".join(_read(path / "cgroup") for path in root.glob("proc/[0-9]*"))
     has_logind = "systemd-logind.service" in groups or not _read(root / "proc/1/comm")

@@ -18,7 +18,9 @@ def without_routine(output: str) -> str:
     """Removes the lines with which each job starts and ends, and the notices that a node waits."""
     routine = "serving|(warm|cold) start:|waiting for|(warning: )?nothing was written|so far,"
     routine += "|newest (durable|stored)"  # 0.6.0 says "stored"
-    return re.sub(rf"ckptfs: ({routine}|last upload:) .*\n", "", output)
+    return re.sub(
+        rf"(ckptfs: ({routine}|last upload:)|warning: in this container,) .*\n", "", output
+    )
 
 
 class Task:
