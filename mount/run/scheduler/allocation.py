@@ -126,7 +126,7 @@ def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
     """Returns why a command may start ranks that are not its children, and the remedy; or ""."""
     launcher = os.path.basename(command[0])
     if step.nodes == 1 and step.step in ("", "batch"):  # otherwise srun has started this script
-        lines = [*command[2:3] * launcher.endswith("sh"), *map(script_at, command[:2])]
+        lines = [*list(command[2:3]) * launcher.endswith("sh"), *map(script_at, command[:2])]
         if call := _LAUNCH.search(re.sub(r"(?m)(^|\s)#.*", "", "\n".join(lines))):
             launcher = call[1]
     if launcher in REMOTE_LAUNCHERS or (step.nodes == 1 and _is_remote_mpi(command[0])):

@@ -24,7 +24,7 @@ from mount.system.exit_status import EXIT_BUSY
 FAILED, OWNER = "bare-failed.", OWNER_KEY.rpartition("/")[2]
 
 
-class _Turn:
+class _SuccessorWatch:
     """Notices a mount that has taken this job for dead. It reads the store only after a pause."""
 
     def __init__(self, board: DirectoryBoard) -> None:
@@ -54,7 +54,7 @@ def run_bare(
     """Returns the exit status of the command. Raises JobError."""
     directory, status = os.fsdecode(order.directory), None
     board, note = DirectoryBoard(Path(directory, HIDDEN)), FAILED + order.session
-    turn = _Turn(board) if order.has_turn else None
+    turn = _SuccessorWatch(board) if order.has_turn else None
     try:
         command = processes.UserCommand(arguments, {processes.VARIABLE: directory}, prepare)
         while (status := command.wait(LOOK_S)) is None:
