@@ -311,6 +311,9 @@ def test_failed_write_keeps_the_last_copy(monkeypatch, tmp_path, local) -> None:
     assert sorted(os.listdir(place.parent)) == ["a", "c+new"]
 
 
+@pytest.mark.filterwarnings(
+    "ignore:This process .* is multi-threaded"
+)  # the child only copies files
 @pytest.mark.parametrize("has_ram", [False, True])
 def test_cut_at_each_step_leaves_one_whole_copy(monkeypatch, tmp_path, has_ram) -> None:
     """*has_ram*: only the writer is killed, and the next write fails. Otherwise the power is cut."""
