@@ -88,12 +88,10 @@ class SaveSigns:
         return filter(None, map(self._book.group_of, keys))
 
     def has_files_beside(self) -> bool:
-        """Returns whether small or synced files wait that are neither pointers nor in a numbered checkpoint."""
+        """Returns whether files wait that are neither pointers nor in a numbered checkpoint."""
         changes = self._differences.units.get(self.unit, {})
         return any(
-            one.new
-            and (one.size <= SMALL_BYTES or one.is_synced)
-            and not (one.checkpoint or one.new_names)
+            one.new and not (one.checkpoint or one.new_names)
             for one in (*self._pending, *filter(None, map(changes.get, self._differences.synced)))
             if not one.key.endswith("/")
         )
