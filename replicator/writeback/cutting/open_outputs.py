@@ -29,7 +29,7 @@ from fs.policy.rules import PersistMode
 from fs.policy.series import UploadAction
 from fs.posix.outputs import FLUSH_S
 from fs.posix.snapshots import EXPIRY_S, PAUSE_S, Snapshot
-from fs.storage.base import StoreError
+from fs.storage.base import SPARE, StoreError
 from fs.threads import for_each
 from fs.types import Attr, InodeNumber
 from replicator.saves.site import Site
@@ -100,13 +100,18 @@ class OpenOutputs:
             for found in filter(None, map(differences.at, differences.synced - {alone.key}))
         )
 
-    def would_pass_rename(self, alone: Difference) -> bool:
-        """Returns whether a file that goes beside the rounds would pass the rename of a stored one."""
+    def would_pass_removal(self, alone: Difference) -> bool:
+        """Returns whether a file that goes beside the rounds would pass the rename or the deletion of a stored one."""
         differences, keys_of = self._differences, self.transfer.paths.current_keys
         newest = itertools.islice(reversed(differences.units.get(alone.unit, {}).values()), SAMPLES)
-        left = (one.old for one in newest if one.old and not one.new)
-        new_keys = (key for old in left if old.uid == _attr(alone).uid for key in keys_of(old.ino))
-        return any(differences.at(key) and key not in differences.decisions for key in new_keys)
+        return any(
+            differences.at(key) and key not in differences.decisions
+            for one in newest
+            if one.old and one.old.uid == _attr(alone).uid and not one.key.startswith(SPARE)
+            if one.new is None or one.new.attr.ino != one.old.ino
+            for key in (one.key, *keys_of(one.old.ino))
+            if key != alone.key
+        )
 
     # times
 

@@ -27,7 +27,8 @@ SORTED_AT_ONCE = 1000
 _OPEN_TO_ALL = 0o055
 _Order = tuple[int, bool, int, int, str]
 
-_RENAMED = UploadDecision(UploadAction.HOLD, "its file is not uploaded under its new name yet")
+RENAMED = UploadDecision(UploadAction.HOLD, "its file is not uploaded under its new name yet")
+_NAME_STAYS = UploadDecision(UploadAction.HOLD, "the new name of its file waits")
 
 
 class Plan(NamedTuple):
@@ -70,6 +71,15 @@ def make_plan(
 ) -> Plan:
     """Plans a round for *changes*. *held*: why some of them must wait. Files larger than *large_bytes* come first."""
     groups = _find_staying(changes, held)
+    if former := {
+        key: one.old for key, one in changes.items() if one.old and held.get(key) is RENAMED
+    }:
+        # train.log leaves in the cut that brings train.log.1, or a new mount would show both.
+        going = {
+            one.new.attr.ino for one in changes.values() if one.new and one.group not in groups
+        }
+        leaving = {key for key, old in former.items() if old.ino in going}
+        groups = _find_staying(changes, {key: held[key] for key in held.keys() - leaving})
     stays = {key: groups[found.group] for key, found in changes.items() if found.group in groups}
     published = [found for key, found in changes.items() if key not in stays]
 
@@ -158,7 +168,7 @@ def _find_staying(
         if found.group in stays and stays[found.group].action is UploadAction.HOLD
     ]
     for found in former_names(waiting, changes):
-        stays.setdefault(found.group, _RENAMED)
+        stays.setdefault(found.group, _NAME_STAYS)
     pointers = [found for found in changes.values() if found.old_names or found.new_names]
     while stays and pointers:
         more: dict[str, UploadDecision] = {}

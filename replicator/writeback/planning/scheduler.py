@@ -30,6 +30,7 @@ from fs.posix.overrides import Overrides
 from fs.types import Attr
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.writeback.planning.differences import Difference, Differences
+from replicator.writeback.planning.plan import RENAMED
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
 UNKNOWN_REMOVAL_NS = 5 * 10**9  # until then, a numbered directory may follow its deleted file
@@ -317,11 +318,7 @@ class Schedule:
         is_recent = now_ns - found.since_ns < UNKNOWN_REMOVAL_NS and not found.forced
         if is_recent and found.old is not None and retention.may_keep_soon(found.old):
             return UploadDecision(UploadAction.HOLD, "it is retained if its directory is removed")
-        if self._is_last_object(found):
-            return UploadDecision(
-                UploadAction.HOLD, "its file is not uploaded under its new name yet"
-            )
-        return UPLOAD
+        return RENAMED if self._is_last_object(found) else UPLOAD
 
     def _is_last_object(self, found: Difference) -> bool:
         """Returns whether a file was changed and moved, and has no other object. The keeper protects checkpoints."""

@@ -251,15 +251,19 @@ class Switch:
             rest = await run_in_thread(make_plan, planner.changes, {}, large_bytes)
             left = {found.key for found in rest.uploads if found.has_new_contents}
             self._moving = {found.key: found for found in plan.uploads if found.key not in left}
-        deleted = {found.key for found in rest.first}
+        deleted, renamed = {found.key for found in rest.first}, set()
         async for found in in_slices(rest.uploads):
+            if found.size and self._is_renamed(found):
+                renamed.add(found.key)
             if found.new and found.old and found.is_output and found.key not in deleted:
                 offset = self.writer.append_offset(found.key, found.new.attr)
                 if offset is not None and found.old == self._objects.get(found.key):
                     self._appended[found.key] = offset
         open_keys = self.outputs.open_keys()
         saves = await run_in_thread(shards_of, rest.uploads, await self._writers_of(rest.uploads))
-        order = partial(order_steps, backups=planner.backups, open_keys=open_keys, saves=saves)
+        order = partial(
+            order_steps, backups=planner.backups, open_keys=open_keys, saves=saves, renamed=renamed
+        )
         return await run_in_thread(order, rest, planner.groups, job)
 
     async def _writers_of(self, uploads: list[Difference]) -> dict[str, Writer]:
@@ -500,7 +504,7 @@ class Switch:
         return Intent.of(moves, (*changes, *later), is_whole=True)
 
     def _is_renamed(self, found: Difference) -> bool:
-        """Returns whether the store has the beginning of an output under another name, which the cut may remove."""
+        """Returns whether the store has a version of a file under another name, which the cut may remove."""
         assert found.new is not None
         return any(row.key != found.key for row in self._objects.of(found.new.attr.ino))
 

@@ -1,8 +1,10 @@
 """Orders the uploads and the renames of a switch, so that a job can go on from any point between them. Pure.
 
 Invariants:
-- Synced outputs come first, because the job may have synced a part of them before any other change.
-- No change passes a synced file that was closed before it, except another shard of the same save.
+- Synced outputs come first, because the job may have synced a part of them before any other change. But one for which
+  an fsync still waits follows the changes before it.
+- No change passes a synced file that was closed before it, except another shard of the same save. Nor does one pass
+  the new name of a stored file, except another such name.
   Above `MAX_WAITS`, files of one role may, and then all.
 - The rename of a file passes no earlier change. A directory passes those that are not synced: they may be its markers.
 - Pointers and deletions come last. Inside a step, the order is that of the plan (replicator.writeback.planning.plan).
@@ -42,8 +44,12 @@ def order_steps(
     backups: Collection[str],
     open_keys: Collection[str] = (),
     saves: Mapping[str, str] = {},
+    renamed: Collection[str] = (),
 ) -> list[SwitchStep]:
-    """Divides a plan into steps. *backups*: see replicator.writeback.switching.moves. *saves*: see `shards_of`."""
+    """Divides a plan into steps. *backups*: see replicator.writeback.switching.moves. *saves*: see `shards_of`.
+
+    *renamed*: the uploads whose files the store has under other names.
+    """
     moved_ns = {key: group.at_ns for group in groups for key in _keys_of(group)}
     renamed_ns = sorted(one.at_ns for one in groups if not _keys_of(one)[0].endswith("/"))
 
@@ -63,8 +69,8 @@ def order_steps(
             return 0, 0, event.number
         if event.key in backups:
             return min([at_ns, *renamed_ns[:1]]), -1, event.number
-        at_ns = min(at_ns, event.since_ns) if event.is_stepwise else at_ns
-        return at_ns, 0 if event.is_data else 2, event.number
+        at_ns = min(at_ns, event.since_ns) if _is_synced_early(event) else at_ns
+        return at_ns, 3 if event.forced else 0 if event.is_data else 2, event.number
 
     first, late = _without_gaps(plan, job)
     keys = {found.key for found in plan.uploads}
@@ -79,7 +85,9 @@ def order_steps(
         elif database_key(found.key) in keys:
             sidecars.append(found)
         elif (
-            found.is_stepwise and not _is_written_once(found, open_keys) and not free_ns(found.key)
+            _is_synced_early(found)
+            and not _is_written_once(found, open_keys)
+            and not free_ns(found.key)
         ):
             (grown if found.old is None or found.size > found.old.size else edited).append(found)
         else:
@@ -94,7 +102,7 @@ def order_steps(
     waves += ([one] for one in outputs) if len(outputs) <= MAX_WAITS else (grown, edited)
     output_keys = {found.key for found in outputs}
     early = [found for found in sidecars if database_key(found.key) in output_keys]
-    waves += early, *_in_waves(events, saves)
+    waves += early, *_in_waves(events, saves, renamed)
     waves[-1] = [*waves[-1], *last]
     waves.append([found for found in sidecars if found not in early])
     waves.append([found for found in plan.uploads if found.key in late])
@@ -123,6 +131,10 @@ def shards_of(uploads: Sequence[Difference], writers: Mapping[str, Writer]) -> d
         if is_index(index.key):
             saves |= {key: index.key for key in index.new_names if key in synced}
     return saves
+
+
+def _is_synced_early(found: Difference) -> bool:
+    return found.is_stepwise and not found.forced
 
 
 def _is_written_once(found: Difference, open_keys: Collection[str]) -> bool:
@@ -161,19 +173,23 @@ def _without_gaps(plan: Plan, job: JobRenames) -> tuple[list[Difference], set[st
     return first, late
 
 
-def _in_waves(events: list[_Event], saves: Mapping[str, str]) -> list[list[_Event]]:
+def _in_waves(
+    events: list[_Event], saves: Mapping[str, str], renamed: Collection[str]
+) -> list[Sequence[_Event]]:
     """Divides events into lists of one group and lists of uploads. The last is one of uploads."""
 
     def is_alike(synced: Difference, later: Difference) -> bool:
         return role_of(synced.key) == role_of(later.key)
 
     def is_of_same_save(synced: Difference, later: Difference) -> bool:
+        if not synced.is_synced:
+            return later.key in renamed
         return synced.key in saves and saves[synced.key] == saves.get(later.key)
 
     for may_pass in (is_of_same_save, is_alike, None):
-        waves: list[list[_Event]] = []
-        waiting: list[_Event] = []
-        synced, waits = None, 0  # the last synced file among `waiting`
+        waves: list[Sequence[_Event]] = []
+        waiting: list[Difference] = []
+        synced, waits = None, 0  # the last synced or renamed file among `waiting`
         for event in events:
             if isinstance(event, MoveGroup):
                 if synced or not (event.moves and event.moves[0].is_directory):
@@ -181,11 +197,12 @@ def _in_waves(events: list[_Event], saves: Mapping[str, str]) -> list[list[_Even
                     waiting, synced = [], None
                 waves.append([event])
                 continue
-            if synced and may_pass and not may_pass(synced, event):
+            is_awaited = event.forced and waiting and not waiting[-1].forced
+            if may_pass and (is_awaited or (synced and not may_pass(synced, event))):
                 waves.append(waiting)
                 waiting, synced, waits = [], None, waits + 1
             waiting.append(event)
-            synced = event if event.is_synced else synced
+            synced = event if event.is_synced or event.key in renamed else synced
         if waits <= MAX_WAITS:
             break
     return [*waves, waiting]
