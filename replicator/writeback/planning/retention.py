@@ -126,7 +126,17 @@ class Retention:
             return may_stay and not self._paths.keys(found.ino)
         if self._is_saved_again(group) or self._is_moved(found, group):
             return False
-        return self._has_rule(found, group) or self._book.spares(found.key, version)
+        if self._has_rule(found, group):
+            return True
+        return self._book.spares(found.key, version) and not self._is_former_link(found)
+
+    def _is_former_link(self, found: StoredObject) -> bool:
+        """Returns whether the keeper needs step_1/base.bin only under the name of its hard link, step_2/base.bin."""
+        series, keys = self._book.series_of(found.key), self._paths.keys(found.ino)
+        if not (keys and series and series.is_loaded and series.record.store.safe):
+            return False
+        needed = {file.key for file in series.record.files()}
+        return found.key not in needed and not needed.isdisjoint(keys)
 
     def retained_as(self, found: StoredObject) -> Group | None:
         """Returns the checkpoint of an object if a rule retains it, whatever has its path now."""

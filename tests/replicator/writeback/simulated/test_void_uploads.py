@@ -223,7 +223,6 @@ def test_nothing_relies_on_an_object_that_is_not_shown(name):
 
 
 @pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="the object stays while a later checkpoint has its inode")
 def test_hard_link_of_a_deleted_checkpoint_leaves_the_bucket():
     async def save(node, step):
         await write_all(node, {f"step_{step}/model.bin": b"%d" % step * MEDIUM})
