@@ -35,7 +35,7 @@ from fs.storage.base import (
 from fs.storage.checksums import Digests
 from fs.storage.directory.directories import STAGING, is_staged
 from fs.storage.directory.renames import Origins
-from fs.storage.directory.tree import parent_of
+from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.directory.updated_files import updates_of
 from fs.storage.intents import INTENTS, Intent, NameChange, remove_intent
 from fs.storage.manifests import spare_key, write_record
@@ -251,10 +251,12 @@ class Switch:
             rest = await run_in_thread(make_plan, planner.changes, {}, large_bytes)
             left = {found.key for found in rest.uploads if found.has_new_contents}
             self._moving = {found.key: found for found in plan.uploads if found.key not in left}
-        deleted, renamed = {found.key for found in rest.first}, set()
+        deleted, renamed, syncing = {found.key for found in rest.first}, set(), set()
         async for found in in_slices(rest.uploads):
-            if found.size and self._is_renamed(found):
+            if found.size and self._has_new_name(found):
                 renamed.add(found.key)
+            if found.is_synced and found.key in self.differences.forced:
+                syncing.add(found.key)
             if found.new and found.old and found.is_output and found.key not in deleted:
                 offset = self.writer.append_offset(found.key, found.new.attr)
                 if offset is not None and found.old == self._objects.get(found.key):
@@ -262,7 +264,12 @@ class Switch:
         open_keys = self.outputs.open_keys()
         saves = await run_in_thread(shards_of, rest.uploads, await self._writers_of(rest.uploads))
         order = partial(
-            order_steps, backups=planner.backups, open_keys=open_keys, saves=saves, renamed=renamed
+            order_steps,
+            backups=planner.backups,
+            open_keys=open_keys,
+            saves=saves,
+            renamed=renamed,
+            syncing=syncing,
         )
         return await run_in_thread(order, rest, planner.groups, job)
 
@@ -504,9 +511,17 @@ class Switch:
         return Intent.of(moves, (*changes, *later), is_whole=True)
 
     def _is_renamed(self, found: Difference) -> bool:
-        """Returns whether the store has a version of a file under another name, which the cut may remove."""
+        """Returns whether the store has the beginning of an output under another name, which the cut may remove."""
         assert found.new is not None
         return any(row.key != found.key for row in self._objects.of(found.new.attr.ino))
+
+    def _has_new_name(self, found: Difference) -> bool:
+        """Returns whether a stored file was renamed itself. Those of a renamed directory keep the order of the plan."""
+        assert found.new is not None
+        keys = (row.key for row in self._objects.of(found.new.attr.ino))
+        return any(
+            last_name(key) != last_name(found.key) and not key.startswith(SPARE) for key in keys
+        )
 
     async def _later_deletions(self, plan: Plan) -> tuple[NameChange, ...]:
         """Returns the steps that remove the replaced checkpoints, pointers first."""

@@ -45,10 +45,11 @@ def order_steps(
     open_keys: Collection[str] = (),
     saves: Mapping[str, str] = {},
     renamed: Collection[str] = (),
+    syncing: Collection[str] = (),
 ) -> list[SwitchStep]:
     """Divides a plan into steps. *backups*: see replicator.writeback.switching.moves. *saves*: see `shards_of`.
 
-    *renamed*: the uploads whose files the store has under other names.
+    *renamed*: the uploads whose files the store has under other names. *syncing*: those for which an fsync waits.
     """
     moved_ns = {key: group.at_ns for group in groups for key in _keys_of(group)}
     renamed_ns = sorted(one.at_ns for one in groups if not _keys_of(one)[0].endswith("/"))
@@ -69,8 +70,10 @@ def order_steps(
             return 0, 0, event.number
         if event.key in backups:
             return min([at_ns, *renamed_ns[:1]]), -1, event.number
-        at_ns = min(at_ns, event.since_ns) if _is_synced_early(event) else at_ns
-        return at_ns, 3 if event.forced else 0 if event.is_data else 2, event.number
+        if event.key in syncing:
+            return at_ns, 3 if event.is_data else 4, event.number
+        at_ns = min(at_ns, event.since_ns) if event.is_stepwise else at_ns
+        return at_ns, 0 if event.is_data else 2, event.number
 
     first, late = _without_gaps(plan, job)
     keys = {found.key for found in plan.uploads}
@@ -84,11 +87,9 @@ def order_steps(
             last.append(found)
         elif database_key(found.key) in keys:
             sidecars.append(found)
-        elif (
-            _is_synced_early(found)
-            and not _is_written_once(found, open_keys)
-            and not free_ns(found.key)
-        ):
+        elif found.key in syncing or free_ns(found.key):
+            timed.append(found)
+        elif found.is_stepwise and not _is_written_once(found, open_keys):
             (grown if found.old is None or found.size > found.old.size else edited).append(found)
         else:
             timed.append(found)
@@ -102,7 +103,7 @@ def order_steps(
     waves += ([one] for one in outputs) if len(outputs) <= MAX_WAITS else (grown, edited)
     output_keys = {found.key for found in outputs}
     early = [found for found in sidecars if database_key(found.key) in output_keys]
-    waves += early, *_in_waves(events, saves, renamed)
+    waves += early, *_in_waves(events, saves, renamed, syncing)
     waves[-1] = [*waves[-1], *last]
     waves.append([found for found in sidecars if found not in early])
     waves.append([found for found in plan.uploads if found.key in late])
@@ -131,10 +132,6 @@ def shards_of(uploads: Sequence[Difference], writers: Mapping[str, Writer]) -> d
         if is_index(index.key):
             saves |= {key: index.key for key in index.new_names if key in synced}
     return saves
-
-
-def _is_synced_early(found: Difference) -> bool:
-    return found.is_stepwise and not found.forced
 
 
 def _is_written_once(found: Difference, open_keys: Collection[str]) -> bool:
@@ -174,7 +171,10 @@ def _without_gaps(plan: Plan, job: JobRenames) -> tuple[list[Difference], set[st
 
 
 def _in_waves(
-    events: list[_Event], saves: Mapping[str, str], renamed: Collection[str]
+    events: list[_Event],
+    saves: Mapping[str, str],
+    renamed: Collection[str],
+    syncing: Collection[str],
 ) -> list[Sequence[_Event]]:
     """Divides events into lists of one group and lists of uploads. The last is one of uploads."""
 
@@ -197,7 +197,7 @@ def _in_waves(
                     waiting, synced = [], None
                 waves.append([event])
                 continue
-            is_awaited = event.forced and waiting and not waiting[-1].forced
+            is_awaited = event.key in syncing and waiting and waiting[-1].key not in syncing
             if may_pass and (is_awaited or (synced and not may_pass(synced, event))):
                 waves.append(waiting)
                 waiting, synced, waits = [], None, waits + 1
