@@ -22,6 +22,7 @@ def main():
     parser.add_argument("end", type=int, nargs="?", help="without it, trace the first seed")
     parser.add_argument("--only", type=int, nargs="+", help="keep the outputs with these numbers")
     parser.add_argument("--lose", choices=("all", "one"))
+    parser.add_argument("--end", dest="ending", choices=("power", "stop"), help="of those nodes")
     parser.add_argument("--nodes", type=int, choices=(1, 3))
     parser.add_argument("--mount", choices=("job", "service"), help="of `ckptfs run` or `mount`")
     parser.add_argument("--store", choices=("directory", "s3"))
@@ -51,7 +52,13 @@ def main():
         counts.update(f"{one.rule} in {place}" for place, one in violations.items())
         for wrong in dict.fromkeys(violations.values()):
             places = " and ".join(place for place, one in violations.items() if one == wrong)
-            print(seed, *site[:5], f"| {wrong.rule} in {places}: {wrong.text}", flush=True)
+            print(
+                seed,
+                *site[:5],
+                site.ending,
+                f"| {wrong.rule} in {places}: {wrong.text}",
+                flush=True,
+            )
     print(f"{failed} of {len(seeds)} failed, in {time.process_time():.0f} CPU s: {dict(counts)}")
     return bool(failed)
 

@@ -2,10 +2,12 @@
 
 from os.path import dirname
 
+from fs.checkpoints.kinds import WEIGHTS, kind_of
+from fs.checkpoints.names import recognise
 from fs.checkpoints.vocabulary import is_log
 
-LIMITS = "limit of a switch", "limit of a rotation", "limit of a log"
-IN_SWITCH, ROTATION, LIVE_LOG = LIMITS
+LIMITS = "limit of a switch", "limit of a rotation", "limit of a log", "limit of a kept save"
+IN_SWITCH, ROTATION, LIVE_LOG, KEPT_SAVE = LIMITS
 
 
 def judge_with_limits(program, oracle, found, *, is_in_switch):
@@ -33,6 +35,15 @@ def judge_with_limits(program, oracle, found, *, is_in_switch):
     if oracle.judge(found, ahead | logs, behind) or oracle.judge(found, ahead, behind | saves):
         return violation
     return violation._replace(rule=LIVE_LOG)
+
+
+def judge_returns(oracle, found):
+    """Like `oracle.judge_returns`. A deleted save stays in the store until a successor is known to be whole."""
+    violation = oracle.judge_returns(found)
+    weights = {path for path in found if kind_of(path, len(found[path]), in_save=True) is WEIGHTS}
+    if violation and not oracle.judge_returns(found, kept=weights | set(filter(recognise, found))):
+        return violation._replace(rule=KEPT_SAVE)
+    return violation
 
 
 def faults_among(violations):

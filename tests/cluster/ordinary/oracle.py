@@ -5,12 +5,15 @@
 - The promise: all bytes survive whose fsync or move has returned, unless several nodes are lost together.
 - The floor: all bytes survive that were written long before the loss. Exceptions are stores through a mapping, and
   files that may be half of a save, until their sync or close.
+- The return, which only a mount is asked for: if a change survives, so do the deletions and renames before it.
 
 The *instant* N is just after call N, and calls count from 1. Each path allows a set of instants for a power cut, which
 is kept as the bits of an integer. The files are right if one instant suits all paths.
 """
 
+import functools
 import itertools
+import operator
 import os
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -182,6 +185,22 @@ class SyncOracle:
                 any_written |= named & written
                 any_allowed |= named & (allowed | written & link.moved)
         return any_written, any_allowed
+
+    def judge_returns(self, found, kept=()):
+        """Returns a Violation if no instant that suits the files has all their names. *kept*: paths that may stay."""
+        common, absent = _since(max(self._floor, self._promised)), defaultdict(int)
+        for path, links in self._links.items():
+            data = found[path] if isinstance(found.get(path), bytes) else None
+            common &= self._match(path, data)[1]
+            for link in links[1:] if data is not None and path not in kept else ():
+                named = _since(link.instant)
+                absent[path] = absent[path] & ~named if link.inode else absent[path] | named
+        if not common & ~functools.reduce(operator.or_, absent.values(), 0) and common:
+            paths = [path for path, instants in absent.items() if instants >> _first(common) & 1]
+            return Violation(
+                "return", f"{self._describe(_first(common))} survives, but so do {paths}"
+            )
+        return None
 
     def replaced_paths(self):
         """Returns the paths that are rewritten, renamed or deleted."""

@@ -20,6 +20,7 @@ SAVE_LIKE = "{0}_epoch3{1}", "{0}/iter_7/{0}{1}", "{0}{1}.partial", "{0}.tmp/{0}
 SAVE_LIKE_SEEDS = 5000  # from here on, half of the outputs have such names
 REOPENING_SEEDS = 10_000  # from here on, programs also reopen a log for each line, and their saves
 MOVING_SEEDS = 20_000  # from here on, they also move files in from another filesystem
+STOPPING_SEEDS = 30_000  # from here on, nodes are also stopped in order, and clusters are as common
 APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND
 REWRITE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 HEAD_BYTES = 32
@@ -68,6 +69,7 @@ class Program:
         self._rng = rng = random.Random(f"program {seed}")
         self._folders = rng.choice(([""], ["run/"], ["", "out/"], ["a/", "b/", "c/deep/"]))
         self._stems = rng.sample(STEMS, len(STEMS))
+        self._saving = []  # of each turn that writes whole files: its round, its start and its end
         self._fds, self._open = itertools.count(3), {}
         self._pause_s, self._process, self._is_kept = 0.0, 0, True
         kinds = [self._stream] * 3 + [self._array] * 2 + [self._pieces]
@@ -79,11 +81,14 @@ class Program:
         outputs = [(kind(), rng.randrange(processes)) for kind in chosen]
         pauses_s = rng.choice(((0.02, 0.3), (1, 2), (0.1, 3, 12), (0.5, 8, 20), (0.5, 2, 6, 70)))
         for number in range(rng.choice((2, 3, 3, 4, 4, 6))):
+            round_start = len(self.calls)
             for position, (output, self._process) in enumerate(outputs):
                 self._is_kept = only is None or position in only
                 if not number or rng.random() < 0.85:
                     before = len(self.calls)
                     next(output)
+                    if output.__name__ in ("_saves", "_pieces", "_moves", "_progress"):
+                        self._saving.append((round_start, before, len(self.calls)))
                     for call in self.calls[before:]:
                         path = call.target if call.kind == "rename" else call.path
                         self.paths[output.__name__.lstrip("_")].add(path)
@@ -96,6 +101,19 @@ class Program:
             self.last_pause_s = LONG_PAUSE_S
         elif not self.last_pause_s:
             del self.calls[max(1, self.earlier, len(self.calls) - rng.randrange(8)) :]
+
+    def before_open_save(self, count):
+        """Returns *count*, or the start of the round of a save that is unfinished after that many calls."""
+        closed = {call.fd for call in self.calls[:count] if call.kind == "close"}
+        for round_start, start, stop in self._saving:
+            opens = (call for call in self.calls[start : min(stop, count)] if call.may_be_save)
+            is_open = any(
+                one.fd not in closed and one.path in self.paths["saves"] and one.flags == REWRITE
+                for one in opens
+            )
+            if start < count < stop or is_open:
+                return max(round_start, self.earlier)
+        return count
 
     def _end_earlier_job(self):
         opened = {call.fd for call in self.calls}

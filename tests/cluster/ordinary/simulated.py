@@ -1,6 +1,7 @@
 """Plays a program on the virtual clock, with real workers, and loses one node or all.
 
-All are lost at the first wrong state of the store, or else at the time that the program has chosen.
+All are lost at the first wrong state of the store, or else at the time that the program has chosen. An orderly stop
+comes after any call, and must keep all that was written, except for a save that it interrupts.
 """
 
 import bisect
@@ -16,12 +17,13 @@ import trio
 
 from fs.storage.directory.store import DirectoryStore
 from fs.types import Change, Op
+from mount.control.handlers.drain import drain_before_exit
 from replicator.writeback.switching.switch import Switch
 from tests.cluster.generated.trees import UNREADABLE, read_directory
 from tests.cluster.ordinary.bare import after_calls
-from tests.cluster.ordinary.limits import LIMITS, judge_with_limits
+from tests.cluster.ordinary.limits import LIMITS, judge_returns, judge_with_limits
 from tests.cluster.ordinary.oracle import SyncOracle
-from tests.cluster.ordinary.programs import PROCESSES
+from tests.cluster.ordinary.programs import PROCESSES, STOPPING_SEEDS
 from tests.support.virtual import network
 from tests.support.virtual.cluster import run
 from tests.support.virtual.descriptors import Descriptors
@@ -45,6 +47,7 @@ class Circumstances(NamedTuple):
     upload_s: float
     delay_s: float
     spare_switches: bool = False
+    ending: str = "power"
 
     @classmethod
     def of(cls, seed, **given):
@@ -58,7 +61,11 @@ class Circumstances(NamedTuple):
             choice(("plain", "plain", "passthrough")),
             choice((0, 1, 15)),
             choice((0, 0, 0, 0.1)),
-        )._replace(**given)
+        )
+        if seed >= STOPPING_SEEDS:
+            lose, nodes = choice([("all", 1), ("all", 1), ("all", 3), ("one", 3)])
+            chosen = chosen._replace(lose=lose, nodes=nodes, ending=choice(("power", "stop")))
+        chosen = chosen._replace(**given)
         return chosen._replace(nodes=3) if chosen.lose == "one" else chosen
 
 
@@ -125,39 +132,81 @@ class _ProgramPlay:
         files = [Descriptors(one, has_passthrough=site.lane == "passthrough") for one in processes]
         self._is_slow, ended_s = True, [-math.inf] * program.earlier
         floor_s = FLOOR_S + 4 * site.upload_s + 2 * FLOOR_REQUESTS * site.delay_s
-        if site.lose == "all":
+        calls, is_stop = program.calls[program.earlier :], site.ending == "stop"
+        if is_stop:
+            calls = calls[: random.Random(program.seed).randint(0, len(calls)) + 1]
+        elif site.lose == "all":
             cluster.on_store_request = self._lose_if_store_is_wrong
         with self._until_loss:
-            for call in program.calls[program.earlier :]:
+            for call in calls:
                 await cluster.sleep(call.pause_s)
                 self._called_s, self._begun = trio.current_time(), self._begun + 1
                 cluster.trace(f"#{self._begun} on {processes[call.process].node.name}: {call}")
                 with trio.fail_after(HANG_S):
                     await self._make(call, processes[call.process], files[call.process])
-                if call.kind in ("fsync", "arrive") and (site.lose, site.nodes) != ("all", 3):
+                if self._is_promise(call) and (site.lose, site.nodes) != ("all", 3):
                     self._promised = self._begun
                 ended_s.append(trio.current_time())
-            await cluster.sleep(min(program.last_pause_s, floor_s + 1))
+            await cluster.sleep(min(program.last_pause_s, 2 if is_stop else floor_s + 1))
             writer = processes[random.Random(program.seed).choice(program.calls).process]
-            self._lose(nodes if site.lose == "all" else [writer.node])
+            ending = nodes if site.lose == "all" else [writer.node]
+            if is_stop:
+                await self._stop(ending, dict(zip(processes, files, strict=True)))
+            self._lose(ending)
         floor = bisect.bisect(ended_s, trio.current_time() - floor_s)
+        if is_stop:
+            floor = max(floor, program.before_open_save(self._begun))
         await cluster.sleep(1)
         with trio.fail_after(HANG_S):
             async with trio.open_nursery() as deaths:
                 for process, descriptors in zip(processes, files, strict=True):
-                    deaths.start_soon(self._kill, process, descriptors)
+                    if process.node.is_alive or not is_stop:
+                        deaths.start_soon(self._kill, process, descriptors)
             views = await self._look()
         violations = {}
         for place, found in views.items():
             cluster.trace(f"{place}:", _sizes(found))
             is_in_switch = place == "store" and self._was_in_switch
-            if violation := self._judge(found, floor, is_in_switch=is_in_switch):
+            violation = self._judge(found, floor, is_in_switch=is_in_switch)
+            if not (violation or place.startswith("store")):
+                violation = judge_returns(self._oracle(floor), found)
+            if violation:
                 violations[place] = violation
         return violations
 
+    def _is_promise(self, call):
+        """Returns whether a call waits until its bytes survive their node. Passthrough hides an msync."""
+        opens = (one for one in self._program.calls if one.kind == "open" and one.fd == call.fd)
+        if call.kind == "write":
+            return bool(next(opens).flags & os.O_DSYNC)
+        return call.kind in ("fsync", "arrive") or (call.kind, self._site.lane) == (
+            "msync",
+            "plain",
+        )
+
+    def _oracle(self, floor):
+        return SyncOracle(self._program.calls[: self._begun], floor, self._promised)
+
     def _judge(self, found, floor, *, is_in_switch):
-        oracle = SyncOracle(self._program.calls[: self._begun], floor, self._promised)
+        oracle = self._oracle(floor)
         return judge_with_limits(self._program, oracle, found, is_in_switch=is_in_switch)
+
+    async def _stop(self, nodes, files):
+        """Ends the processes of some nodes, and then their mounts, as a shutdown does."""
+
+        async def stop(node):
+            for process, descriptors in files.items():
+                if process.node is node:
+                    await self._kill(process, descriptors)
+            answer = await node.worker.call(lambda: drain_before_exit(node.parts, None))
+            self._cluster.trace("STOPPED:", node.name, answer.unsaved)
+            await node.worker.call(node.parts.leave)
+            node.power_off()
+
+        with trio.fail_after(HANG_S):
+            async with trio.open_nursery() as stops:
+                for node in nodes:
+                    stops.start_soon(stop, node)
 
     def watching_switches(self):
         run_switch = Switch.run
@@ -192,7 +241,9 @@ class _ProgramPlay:
             node.power_off()
 
     async def _kill(self, process, descriptors):
-        if self._cluster.is_job and process.node.is_alive:  # as its launcher does
+        if (
+            self._cluster.is_job and self._site.nodes > 1 and process.node.is_alive
+        ):  # as its launcher does
             process.node.parts.cluster.replicas.job_failures.given_up_s = trio.current_time()
         await descriptors.close_by_death()
         await process.kill()

@@ -3,24 +3,25 @@
 import pytest
 
 from tests.cluster.ordinary.limits import faults_among
-from tests.cluster.ordinary.programs import MOVING_SEEDS, REOPENING_SEEDS, SAVE_LIKE_SEEDS, Program
+from tests.cluster.ordinary.programs import (
+    MOVING_SEEDS,
+    REOPENING_SEEDS,
+    SAVE_LIKE_SEEDS,
+    STOPPING_SEEDS,
+    Program,
+)
 from tests.cluster.ordinary.simulated import Circumstances, simulate
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265, MOVING_SEEDS, 20_005
+DEFAULT_SEEDS = 3, 6, 9, 13, 20, 49, 265, MOVING_SEEDS, 20_005, 30_020, 30_025
 RARE_SEEDS = 498, 857, 886, 991, 4543, 4874, 4889, 5137, 5234, 5491, 5595, 5685, 5702, 5723, 5729
 RARE_SEEDS += 7027, 7042, 7371
 MENDED_SEEDS = 829, 4960, 4986, 7279, 7342, 10054
-FAULTS = {
-    **dict.fromkeys(
-        (668, 4635, 5638),
-        "inside a switch, a rename that was not synced is late; the old name has the bytes",
-    ),
-    10003: "inside a switch, a new file passes an msync of one that is named like a checkpoint",
-}
+MENDED_SEEDS += 477, 592, 622, 655, 668, 960, 980, 4635, 5638, 10003
+FAULTS = {30_027: "a recovery sets aside files that were moved into a numbered directory"}
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
-SEEDS |= {*MENDED_SEEDS}
+SEEDS |= {*MENDED_SEEDS, *range(STOPPING_SEEDS, STOPPING_SEEDS + 50)}
 SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40), *range(MOVING_SEEDS, MOVING_SEEDS + 50)}
 
 

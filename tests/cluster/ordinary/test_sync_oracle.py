@@ -50,6 +50,19 @@ def test_examples(found, floor, rule):
     assert (violation and violation.rule) == rule
 
 
+@pytest.mark.parametrize(
+    ("found", "has_returned"),
+    [
+        ({"old": b"old", "data": b"aaaa"}, False),
+        ({"old": b"old", "data": b"aaaa", "done": b""}, True),
+        ({"data": b"aaaa", "done": b""}, False),
+        ({"data": b"aaaa", "moved": b"aaaa"}, True),
+    ],
+)
+def test_a_removed_name_must_not_return(found, has_returned):
+    assert bool(SyncOracle(CALLS).judge_returns(found)) == has_returned
+
+
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_power_cut_of_a_bare_directory_is_right(seeds):
     rng = random.Random(0)
@@ -67,6 +80,7 @@ def test_power_cut_of_a_bare_directory_is_right(seeds):
             floor, cut = sorted(rng.choices(range(len(calls) + 1), k=2))
             found = after_calls(calls[:cut], some, floor)
             assert SyncOracle(calls, floor).judge(found) is None, (seed, floor, cut)
+            assert SyncOracle(calls, floor).judge_returns(found) is None, (seed, floor, cut)
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
