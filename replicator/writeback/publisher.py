@@ -518,7 +518,11 @@ class Publisher:
         if found.new and self.transfer.objects.copy_of(found.new.attr):
             return True  # only a round renames
         outputs, is_output = self.outputs, found.is_output or self.cuts.is_outside(found.key)
-        if not is_output or outputs.would_pass_removal(found):
+        if (
+            not is_output
+            or outputs.would_pass_removal(found)
+            or self.deletions.spares_small_file(found.unit)
+        ):
             return True
         return outputs.would_pass_synced(found) or outputs.would_pass_unseen(found)
 

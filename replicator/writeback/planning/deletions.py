@@ -4,6 +4,7 @@ Invariants:
 - A deletion goes early if a published cut had it, and only the keeper has kept the object until then.
 - The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of
   numbered weights that were written beside it before its deletion. It then gets a spare key.
+- Nor can it keep a fixed name beside newer weights of that save, or a small file such as a lock beside a later fsync.
 - While the store is full, old checkpoints go early, and what the job had deleted before it wrote the waiting files.
   Without ckptfs it would not have come to its later deletions: `gzip` fails, and leaves the original.
 - No object of a file that still has a name goes early.
@@ -78,11 +79,34 @@ class EarlyDeletions:
         kept = (changes[key] for key, decision in stays.items() if decision is KEPT)
         return {found.old.ino for found in kept if found.old and not found.new}
 
-    async def replaced_by(self, spared: set[int], saved: list[Difference]) -> ReplacedObjects:
-        """Returns the objects among *spared* (see `spared_in`) that the uploads of a whole save replace."""
+    def spares_small_file(self, unit: str) -> bool:
+        """Returns whether the store still has a deleted file that the next round with a synced one removes."""
+        book, objects = self._schedule.book, self._transfer.objects
+        rows = (row for ino in self.spared_in(unit) for row in objects.of(ino))
+        return any(
+            not (
+                row.is_data
+                or row.key.startswith(SPARE)
+                or row.key.endswith("/")
+                or book.group_of(row.key)
+            )
+            and self._transfer.paths.find(row.key) is None
+            for row in rows
+        )
+
+    async def replaced_by(
+        self, spared: set[int], uploads: list[Difference], *, is_whole: bool
+    ) -> ReplacedObjects:
+        """Returns the objects among *spared* (see `spared_in`) that uploads replace. *is_whole*: they are a save."""
         book, new_bytes, replaced = self._schedule.book, Counter[str](), defaultdict(list)
         home_bytes, closed_ns = Counter[str](), Counter[str]()
-        async for found in in_slices(saved if spared else ()):
+        overwritten, has_synced = set[KeptSeries | None](), False
+        async for found in in_slices(uploads if spared else ()):
+            has_synced |= found.is_synced
+            if found.old and found.old.is_data and found.has_new_contents and not found.is_output:
+                overwritten.add(book.series_of(found.key))
+            if not is_whole:
+                continue
             new_bytes[role_in_job(found.key)] += found.size
             is_weights = found.is_data and not is_best(found.key)
             place = book.locate(found.key) if is_weights else None
@@ -91,11 +115,11 @@ class EarlyDeletions:
                 mtime_ns = found.new.attr.mtime_ns
                 closed_ns[place.home] = min(closed_ns[place.home] or mtime_ns, mtime_ns)
         checkpoints = defaultdict(list)
-        async for ino in in_slices(spared if saved else ()):
+        async for ino in in_slices(spared if uploads else ()):
             for row in self._transfer.objects.of(ino):
                 if (series := book.series_of(row.key)) and (place := book.locate(row.key)):
                     checkpoints[series, place.label or row.key].append(row)
-        for (series, _), rows in checkpoints.items():
+        for (series, name), rows in checkpoints.items():
             old_bytes = Counter[str]()
             for row in [row for row in rows if row.is_data] or rows:
                 old_bytes[role_in_job(row.key)] += row.size
@@ -114,7 +138,10 @@ class EarlyDeletions:
                 )
                 for home in series.record.homes
             )
-            if is_alike or is_superseded:
+            # After `rm a.pt b.pt`, a new a.pt beside the old b.pt would load without an error.
+            is_fixed = name == rows[0].key and not (name.endswith("/") or book.group_of(name))
+            is_passed = is_fixed and (series in overwritten or (has_synced and not rows[0].is_data))
+            if is_alike or is_superseded or is_passed:
                 replaced[series].extend(rows)
         return replaced
 

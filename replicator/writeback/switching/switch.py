@@ -116,8 +116,9 @@ class Switch:
     async def to_cut(self, cut: Cut, plan: Plan, series: set[KeptSeries]) -> Switched:
         """Carries out a staged plan. *series*: those that get new objects."""
         spared = cut.spared | self.deletions.spared_since(cut.changes, plan.stays)
-        saved = plan.uploads if cut.has_whole_save else []
-        self._replaced = await self.deletions.replaced_by(spared, saved)
+        self._replaced = await self.deletions.replaced_by(
+            spared, plan.uploads, is_whole=cut.has_whole_save
+        )
         if plan.uploads or plan.first or plan.last:
             self.changes.follow(cut)
             # The old .metadata leaves first, so the intent needs an object from which to copy the new one.
