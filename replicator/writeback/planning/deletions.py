@@ -100,11 +100,12 @@ class EarlyDeletions:
         """Returns the objects among *spared* (see `spared_in`) that uploads replace. *is_whole*: they are a save."""
         book, new_bytes, replaced = self._schedule.book, Counter[str](), defaultdict(list)
         home_bytes, closed_ns = Counter[str](), Counter[str]()
-        overwritten, has_synced = set[KeptSeries | None](), False
+        overwritten_ns, has_synced = Counter[KeptSeries | None](), False
         async for found in in_slices(uploads if spared else ()):
             has_synced |= found.is_synced
-            if found.old and found.old.is_data and found.has_new_contents and not found.is_output:
-                overwritten.add(book.series_of(found.key))
+            if found.new and found.size and found.old and found.old.is_data and not found.is_output:
+                series = book.series_of(found.key)
+                overwritten_ns[series] = max(overwritten_ns[series], found.new.attr.mtime_ns)
             if not is_whole:
                 continue
             new_bytes[role_in_job(found.key)] += found.size
@@ -140,7 +141,8 @@ class EarlyDeletions:
             )
             # After `rm a.pt b.pt`, a new a.pt beside the old b.pt would load without an error.
             is_fixed = name == rows[0].key and not (name.endswith("/") or book.group_of(name))
-            is_passed = is_fixed and (series in overwritten or (has_synced and not rows[0].is_data))
+            is_mixed = overwritten_ns[series] >= (deletion.began_ns if deletion else 1)
+            is_passed = is_fixed and (is_mixed or (has_synced and not rows[0].is_data))
             if is_alike or is_superseded or is_passed:
                 replaced[series].extend(rows)
         return replaced
