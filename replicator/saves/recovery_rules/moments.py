@@ -154,6 +154,7 @@ class Moment:
         pauses = [(old[1], new[0]) for old, new in itertools.pairwise(spans)]
         pauses = pauses or [(start_ns, first_ns)]
         declared = {one for save in saves if save.is_committed is not None for one in save.writes}
+        committed = {one for save in saves if save.ends for one in save.own} - undone
         deleted_ns = {one.key: one.began_ns for one in self.changes if one.kind is Kind.DELETE}
         savers = {one.writer for save in saves for one in save.large}
         for key, own in versions.items():
@@ -168,8 +169,8 @@ class Moment:
                 raise NoMoment(f"{key} may have ended the save before, and would be undone too")
             if key in self._chatty or not last or last[-1].replaced_ns is None or last[-1].is_open:
                 continue
-            if any(key in save.ends for save in saves):
-                continue  # the save that returns has its own meta.json
+            if last[-1] in committed or any(key in save.ends for save in saves):
+                continue  # it is a part of a whole save, or the save that returns has its own meta.json
             low_ns = pauses[-1][0]
             # Without weights, the death has cut the last pause short.
             pause_ns = max(high - low for low, high in pauses[-1 if has_weights else -2 :])
