@@ -8,7 +8,6 @@ Invariants:
   A declared save has exact borders, and needs none of that.
 """
 
-import itertools
 import posixpath
 from collections import Counter
 from collections.abc import Iterable
@@ -16,7 +15,7 @@ from collections.abc import Iterable
 from fs.checkpoints.learning import without_part
 from fs.checkpoints.save import Evidence
 from fs.checkpoints.vocabulary import is_result
-from fs.writers.bursts import MIN_PAUSE_NS, Burst, under_final_names
+from fs.writers.bursts import Burst, under_final_names
 from fs.writers.writes import Kind, Write, role_in_job
 from replicator.saves.recovery_rules.last_save import Decision
 from replicator.saves.recovery_rules.partners import are_parts
@@ -93,12 +92,7 @@ def _end_of_finished_save(
             continue  # the save lacks its marker, or has a torn small file
         if any(one.writer not in counts for one in later):
             continue  # the job has more ranks now
-        is_inside = any(
-            one.key == end.key and one not in undone and _follows_at_once(following, one)
-            for one, following in itertools.pairwise(files)
-        )
-        if not is_inside or (later and not _follows_at_once(later[0], end)):
-            return end
+        return end
     return None
 
 
@@ -115,10 +109,6 @@ def _rewritten_ends(decision: Decision, files: list[Write], undone: set[Write]) 
         for one in files
         if one in undone and one.key == last.key and one.began_ns > last.began_ns
     ]
-
-
-def _follows_at_once(write: Write, earlier: Write) -> bool:
-    return write.began_ns - earlier.ended_ns < MIN_PAUSE_NS
 
 
 def _staying_part(decision: Decision, undone: set[Write]) -> Write | None:

@@ -86,15 +86,6 @@ class _Impossible(Exception):
 
 def plan_undo(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     """Returns the changes that undo a save. New inodes have number 0."""
-    plan, job = _plan(decision, scene), decision.job
-    if isinstance(plan, UndoRefusal) and job.is_best(decision.key):
-        # No job resumes from best.pt together with last.pt, so it may return alone.
-        writes = [write for write in decision.writes if job.is_best(write.key)]
-        return _plan(decision._replace(writes=writes), scene)
-    return plan
-
-
-def _plan(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     job, undone = decision.job, set(decision.writes)
     harm = harm_of(decision)
     writes = [write for write in decision.save.writes if write in undone]
@@ -508,8 +499,7 @@ class _Undo:
         if now is None:
             # The job deleted step_4/. If a user did, it returns only in place of a lost save.
             is_gone = self._is_loss and self._needed.keys().isdisjoint(self._present_weights)
-            is_unrecorded = self._base.save is None and role_in_job(key) in self._removed_roles
-            must_return = self._has_removed(key) or is_unrecorded or is_gone
+            must_return = self._has_removed(key) or is_gone
         elif self._scene.is_lost(now):
             must_return = True
         elif self._was_left_open(now, self._dead_neighbours):
@@ -544,11 +534,6 @@ class _Undo:
         return {
             key for key in self._needed if key in self._scene.now and self._scene.now[key].is_data
         }
-
-    @functools.cached_property
-    def _removed_roles(self) -> set[str]:
-        """The kinds of files that the job rotates, if it has saved more often than its record shows."""
-        return set(map(role_in_job, self._removals)) if len(self._job.saves) > 1 else set()
 
     def _is_of_outsider(self, file: SavedFile) -> bool:
         """Returns whether another process has written a file while the job ran."""
