@@ -161,7 +161,7 @@ class Moment:
             between = [[one for one in own if low <= one.began_ns < high] for low, high in pauses]
             if any(map(_has_own_pace, pauses, between, strict=True)):
                 self._chatty.add(key)
-                if _is_named_like_step(key) and own[-1].writer in savers:
+                if between[-1] and _is_named_like_step(key) and own[-1].writer in savers:
                     raise NoMoment(f"{key} changes between saves, and would be ahead")
             last = between[-1]
             is_known = is_tracker(key) and any(self._group_of(one.key) for one in undone)
@@ -241,8 +241,9 @@ class Moment:
         before = (one for save in job.saves for one in save.own if one not in undone)
         usual = {one.role for one in before if one.kind is Kind.DELETE}
         for write in self.undone:
-            is_usual = write.role in usual or self._decision.deletes_first
-            if write.kind is Kind.DELETE and not is_usual:
+            # A job that deletes step_3/ first also deletes epoch_4/ first.
+            is_usual = write.role in usual or (usual and self._group_of(write.key))
+            if write.kind is Kind.DELETE and not (is_usual or self._decision.deletes_first):
                 raise NoMoment(f"{write.key} was deleted, and no save has followed")
 
     def _refuse_exports(self) -> None:
@@ -271,17 +272,18 @@ class Moment:
 
     def _refuse_other_slot(self) -> None:
         """Keeps slot_b/ from going back with slot_a/, if the job has set `latest` between them."""
-        homes, ended = set[str](), set[str]()
+        homes, ended, names = set[str](), set[str](), set[str]()
         if len({write.writer for write in self.undone}) > 1:
             return  # actor/ and critic/ each have their `latest`
         for write in self.undone:
-            home = posixpath.dirname(write.key)
+            home, name = posixpath.split(write.key)
             if not self._is_weights(write):
                 ended |= homes if is_tracker(write.key) and not write.is_open else set()
-            elif ended and home not in ended:
+            elif ended and home not in ended and name in names:
                 raise NoMoment(f"the job had finished {min(ended)} before")
             elif not write.is_open:
                 homes.add(home)
+                names.add(name)
 
     def _since(self, at_ns: int) -> list[Write]:
         """Returns the files that were begun after a time. A thread may finish an earlier save meanwhile."""

@@ -128,6 +128,8 @@ def _changes_in_step(
     groups = (group_of(one.key) for one in telling if one.began_ns > own[0].ended_ns)
     counts = Counter(series for series, _ in {(one.series, one.name) for one in groups if one})
     is_usual &= max(counts.values(), default=0) <= len(own)
+    versions = Counter(one.key for one in telling if is_loose and one.began_ns > own[0].began_ns)
+    is_usual &= max(versions.values(), default=0) <= len(own)
     # A process that has saved again since did not depend on the job.
     until_ns = max(own[-1].ended_ns, job.first_end.ended_ns)
     has_gone_on = any(one.began_ns > until_ns and not one.is_open for one in strays)
