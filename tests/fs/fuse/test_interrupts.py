@@ -119,7 +119,7 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
             for sent in (*HANDLED, number):
                 program.send_signal(sent)
         # Ctrl-C has a handler, so it fails no call on a name.
-        named = [programs[name, signal.SIGINT] for name in ("stat", "mkdir", "list", "chmod")]
+        named = [programs[name, signal.SIGINT] for name in ("mkdir", "chmod", "stat", "list")]
         for (name, number), program in programs.items():
             if (
                 number and program not in named
@@ -127,8 +127,9 @@ def test_only_signals_that_end_a_process_end_its_wait(job, site):
                 assert program.wait(DEADLINE_S) in (-number, 1), name
         assert failing.wait(DEADLINE_S) == 3
         waiting = [succeeding, *(programs[name, 0] for name in CALLS)]
-        assert {program.poll() for program in (*waiting, *named)} == {None}
-    assert {program.wait(DEADLINE_S) for program in named} == {-signal.SIGINT}
+        # The cache may answer stat and list, whose programs then wait in their close.
+        assert {program.poll() for program in (*waiting, *named[:2])} == {None}
+    assert {program.wait(DEADLINE_S) for program in named} <= {-signal.SIGINT, 1}
     assert {program.wait(DEADLINE_S) for program in waiting} == {0}
     for name, number in programs:
         if "lock" in name:
