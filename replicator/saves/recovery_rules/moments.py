@@ -262,7 +262,7 @@ class Moment:
         created: dict[str, Write] = {}  # by step
         finished: dict[str, Write] = {}
         for write in self.undone:
-            step = step_of(write.key)
+            step = "".join(_NUMBER.findall(write.key)[:1])
             if write.kind is Kind.DELETE or self._is_by_product(write):
                 finished |= created
             elif step and write.kind is Kind.FILE and write.replaced_ns is None:
@@ -416,9 +416,8 @@ class Ahead(NoMoment):
         self.key = key
 
 
-def step_of(key: str) -> str:
-    """Returns the first number in a key, or ""."""
-    return "".join(_NUMBER.findall(key)[:1])
+def numbers_in(key: str) -> set[str]:
+    return set(_NUMBER.findall(key))
 
 
 def _likeness(key: str) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from replicator.saves.recovery_rules.comparison import DUE_NS
 from replicator.saves.recovery_rules.harm import harm_of, harm_of_leaving
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
-from replicator.saves.recovery_rules.moments import Ahead, Moment, NoMoment, step_of
+from replicator.saves.recovery_rules.moments import Ahead, Moment, NoMoment, numbers_in
 
 
 class Kept(NamedTuple):
@@ -417,9 +417,11 @@ class _Undo:
         deleted = {write.key for write in self._writes if write.kind is Kind.DELETE}
         began_ns = min(write.began_ns for write in self._writes) if deleted else 0
         # state_4.json returns with model_4.pt, although it has come too early to count as a part.
-        steps = {step_of(one.key) for one in base.large if one.key in deleted} - {""}
-        states = {key for key in deleted if is_named_like_state(key) and step_of(key) in steps}
-        found, roles = self._files_of(Burst(self._moment.changes, ()), states), set(base.kind)
+        steps = {n for one in base.large if one.key in deleted for n in numbers_in(one.key)}
+        small = Burst([one for one in self._moment.changes if not one.is_data], ())
+        states = {key for key in deleted if set() < numbers_in(key) <= steps}
+        found = self._files_of(small, set(filter(is_named_like_state, states)))
+        roles = set(base.kind)
         for save in reversed(self._job.saves):
             if save.ended_ns <= began_ns and not save.kind & roles:
                 roles |= save.kind

@@ -105,6 +105,7 @@ MENDED = {
     "the torn state of a partner stays alone": ("in-step", 415, 32),
     "deleted weights return without their early state": ("in-step-lost", 182, 69),
     "a partner that cannot go back stays alone": ("in-step-lost", 437, 62),
+    "the shards of an older save return as state": ("two-kinds", 330, 168),
 }
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
