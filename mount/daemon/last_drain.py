@@ -6,20 +6,25 @@ Invariants:
 """
 
 import contextlib
+import json
 import logging
+import os
+import subprocess
 import syslog
+from functools import partial
 from pathlib import Path
 
 import trio
 
 from fs.fuse.callers import unmounts
 from fs.fuse.takeover import OpenTable
+from fs.threads import run_in_thread
 from mount.control.handlers.drain import drain_before_exit, uploads_last
 from mount.daemon.unstored_log import UnstoredLog
 from mount.monitoring.system_log import say_lasting
 from mount.node.node import Node
 from mount.protocol.answers import DrainAnswer
-from mount.system import mounts
+from mount.system import isolated, mounts
 from mount.system.run_dir import RunDir
 from replicator.writeback.durability import SKIPPED
 
@@ -51,11 +56,28 @@ class LastDrain:
         The answer "fuse" does not lead it to our helper, and the kernel tells a FUSE daemon of an unmount too late.
         """
         core = self._node.core
-        if not core.has_copies or core.resources.is_job:
+        settings = core.settings
+        if core.resources.is_job or (settings.durable and not core.has_copies):
             return
-        if unmounts(core.kernel.calls.pid_of(request), self._run.mountpoint):
-            log.info("umount(8) waits for the remaining files")
-            await drain_before_exit(self._node, None)
+        if not unmounts(core.kernel.calls.pid_of(request), self._run.mountpoint):
+            return
+        log.info("umount(8) waits for the remaining files")
+        if core.has_copies:
+            answer = await drain_before_exit(self._node, None)
+            if not (answer.unsaved_count or answer.skipped_count):
+                return
+        # the supervisor's copy begins only when umount(8) has ended
+        arguments = {
+            "run_dir": str(self._run.path),
+            "settings": {
+                key: getattr(settings, key) for key in ("name", "log_format", "log_level")
+            },
+            "supervisor_pid": os.getpid(),
+            "is_mounted": True,
+        }
+        command = isolated.command("mount.leftovers.reboots", json.dumps(arguments))
+        with contextlib.suppress(OSError):
+            await run_in_thread(partial(subprocess.call, command, stdin=subprocess.DEVNULL))
 
     async def finish_closes(self) -> None:
         """Executes the releases that the kernel has dropped at the unmount, as the last one after `umount --lazy`.

@@ -173,7 +173,7 @@ def _restore_one(run: RunDir, on_progress: Callable[[], None]) -> list[str]:
 
 
 def main() -> int:
-    """Runs `save` for a supervisor that is about to exit. The first argument names both."""
+    """Runs `save` for a supervisor that exits, or for a worker before umount(8). The first argument names both."""
     arguments = json.loads(sys.argv[1])
     exit_with_parent(arguments["supervisor_pid"])
     path = Path(arguments["run_dir"])
@@ -187,4 +187,6 @@ def main() -> int:
             level, priority = logging.ERROR, syslog.LOG_ERR
         for line in lines:
             say_lasting(log, run, level, line, priority)
+    if arguments.get("is_mounted"):  # the unmount may fail, and the mount go on
+        disk_copy.mark_used(run.path)
     return 0

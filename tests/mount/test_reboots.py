@@ -170,6 +170,20 @@ def test_stored_files_do_not_go_to_the_disk(start, disk, local) -> None:
     assert (mount.path / "stored").read_bytes() == data
 
 
+@pytest.mark.parametrize("has_store", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_umount_8_ends_only_after_a_copy(start, disk, local, has_store) -> None:
+    """The mount is in use, so the supervisor never makes its own copy."""
+    mount = start(*disk.option * has_store)
+    with refusing(disk.path / "run") if has_store else contextlib.nullcontext():
+        (mount.path / "run").mkdir(exist_ok=True)
+        (mount.path / "run/only").write_bytes(b"only copy")
+        with open(mount.path / "run/only", "rb"):
+            assert subprocess.run(["umount", mount.path], check=False, cwd="/").returncode
+        (place,) = local.glob("*/*")
+    assert b"only copy" in map(Path.read_bytes, place.glob("arena/data/*"))
+    assert disk_copy.is_used(place)
+
+
 def test_old_copy_undoes_no_later_change(start, local) -> None:
     mount = start()
     (mount.path / "a").write_text("a")

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fs.fuse import protocol
-from fs.fuse.pending_signals import has_ctrl_c, is_dying
+from fs.fuse.pending_signals import is_dying
 from fs.fuse.takeover import SuspendedRequests, take_requests
 from fs.syscalls import cached_fstat
 from fs.types import ROOT_INO
@@ -98,9 +98,9 @@ class WaitingRoom:
                     return False
 
     def end_waits(self) -> None:
-        """Ends the calls that are late, and those of threads that are killed or have got Ctrl-C. Call it regularly."""
+        """Ends the calls that are late, and those of threads that are killed. Call it regularly."""
         for unique, call in list(self._waiting.items()):
-            is_signalled = call.thread and (is_dying(call.thread) or has_ctrl_c(call.thread))
+            is_signalled = call.thread and is_dying(call.thread)
             if is_signalled or time.monotonic() >= call.end_s:
                 del self._waiting[unique]
                 self._send(protocol.error_reply(unique, errno.EINTR if is_signalled else errno.EIO))

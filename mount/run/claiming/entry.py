@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from fs import presence
 from fs.errors import CkptfsError
-from fs.safety_times import BEAT_S, FRESH_S
+from fs.safety_times import BEAT_S, FRESH_S, OVERDUE_S
 from fs.storage.base import HIDDEN
 from fs.storage.boards import ERRORS, DirectoryBoard, make_hidden
 from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, Silence, judge_life
@@ -299,6 +299,21 @@ class JobEntry:
         if action is Action.MOUNT:
             with contextlib.suppress(OSError):
                 remove_forgotten(self._board)
+
+
+def require_no_bare_job_above(store: Path) -> None:
+    """Raises CkptfsError if a job without a mount uses a directory above a store. It has no claim that would show."""
+    for parent in Path(os.path.realpath(store)).parents:
+        with contextlib.suppress(OSError):
+            # any user could plant a note in a directory like /tmp
+            if (parent / HIDDEN).lstat().st_uid not in (0, os.geteuid(), parent.stat().st_uid):
+                continue
+            for start, touched_s in read_starts(DirectoryBoard(parent / HIDDEN)).items():
+                if start.phase is Phase.BARE and time.time() - touched_s < OVERDUE_S:
+                    raise CkptfsError(
+                        f"{store}: a job runs in {parent} without a mount, and would share no locks with this job; "
+                        f"wait for its end, or {_REMEDY}"
+                    )
 
 
 def bare_line(directory: Path, why: str, verb: str = "running") -> str:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError
+from mount.config import active
 from mount.console.output import count_text, say_error
 from mount.console.progress import ProgressBar
 from mount.protocol.answers import UnsavedReport
@@ -27,6 +28,7 @@ from mount.protocol.requests import (
 from mount.run.node.processes import is_interrupted
 from mount.run.uploading import stray_writers
 from mount.run.uploading.upload_wait import NO_QUORUM, TITLE, OtherNodes, UploadWait
+from mount.system import disk_copy
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.run_dir import RunDir
 from replicator.saves.history.events import Period
@@ -52,15 +54,30 @@ class UploadResult(NamedTuple):
     has_killed: bool = False
 
 
-def last_upload(run: RunDir, timeout_s: float, team: OtherNodes) -> UploadResult:
+def last_upload(
+    run: RunDir, timeout_s: float, team: OtherNodes, is_signalled: Callable[[], bool]
+) -> UploadResult:
     """Uploads the files of a job whose commands have ended."""
-    began_ns = time.time_ns()
+    began_ns, has_copied = time.time_ns(), False
+
+    def copy_before_kill() -> None:
+        """SIGKILL may follow the signal within 30 s, and an epilog erase the RAM."""
+        nonlocal has_copied
+        if not has_copied and (has_copied := is_signalled()):
+            from mount.leftovers.reboots import save_one  # slow to import
+
+            if outcome := save_one(run):
+                say_error(outcome.describe())
+            if active.read(run).settings.cluster:  # without its etcd, it serves only a rescue
+                with contextlib.suppress(OSError):
+                    disk_copy.mark_used(run.path)
+
     try:
         if team.speaks:  # for its last lines; this is slow, and the upload goes on meanwhile
             importlib.import_module("mount.cli.checkpoints.run_status")
         team.begin_upload()
         with stray_writers.ended_after(run, WRITERS_S) as cut_off:
-            left, undeleted = upload_rest(run, timeout_s, team)
+            left, undeleted = upload_rest(run, timeout_s, team, copy_before_kill)
         if left:
             return UploadResult(f"{count_text(len(left), 'change', 'is')} not uploaded", left)
     except CkptfsError as error:
@@ -108,14 +125,14 @@ def await_replicas(wait: UploadWait, is_wanted: Callable[[], bool]) -> int:
 
 
 def upload_rest(
-    run: RunDir, timeout_s: float, team: OtherNodes
+    run: RunDir, timeout_s: float, team: OtherNodes, on_stall: Callable[[], None] = lambda: None
 ) -> tuple[list[UnsavedReport], list[str]]:
     """Uploads until the store has the files of all nodes. Raises CkptfsError.
 
     Returns the files that it lacks, and lines about the deleted ones that it keeps.
     """
     with ProgressBar(TITLE, quiet=not team.speaks) as bar:
-        return _upload(run, UploadWait(run, timeout_s, team, bar), team)
+        return _upload(run, UploadWait(run, timeout_s, team, bar, on_stall), team)
 
 
 def _upload(

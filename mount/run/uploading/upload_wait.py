@@ -9,6 +9,7 @@ import contextlib
 import math
 import os
 import time
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from fs.errors import CkptfsError
@@ -25,6 +26,7 @@ from mount.run.uploading.upload_forecast import UploadForecast
 from mount.system.run_dir import RunDir
 
 LOOK_S, FIRST_LINE_S, LINE_S = 2.0, 8.0, 30.0
+STALL_S = 3.0
 TITLE = "last upload"
 NO_QUORUM = "the job's etcd has lost its quorum"
 
@@ -102,7 +104,8 @@ def awaits_store(uploads: dict[str, Any]) -> bool:
 class UploadWait:
     """One wait on the mount *run*. *limit_s*: for all of it; may be infinite.
 
-    *bar*: on a terminal, it takes the place of the lines. Raises CkptfsError.
+    *bar*: on a terminal, it takes the place of the lines. *on_stall*: is called while nothing is uploaded.
+    Raises CkptfsError.
     """
 
     def __init__(
@@ -111,7 +114,10 @@ class UploadWait:
         limit_s: float,
         team: OtherNodes,
         bar: ProgressBar | None = None,
+        on_stall: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_stall = on_stall
+        self._least_left, self._advanced_s = math.inf, time.monotonic()
         self._run = run
         self._team = team
         self._bar = bar
@@ -172,6 +178,10 @@ class UploadWait:
             self._look()
             if self._bar is None or self._team.speaks:
                 self._show()
+            if self._forecast.left_bytes < self._least_left:
+                self._least_left, self._advanced_s = self._forecast.left_bytes, self._looked_s
+            elif self._forecast.left_changes and self._looked_s - self._advanced_s > STALL_S:
+                self._on_stall()
 
     def _look(self) -> None:
         try:

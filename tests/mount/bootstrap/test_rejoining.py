@@ -122,9 +122,9 @@ def test_calls_wait_until_the_node_has_joined(site, program, env):  # noqa: F811
         # the files that a job has just saved are about to be set aside
         assert a.mount.cli("wait", str(a.path), check=False).returncode == 1
         killed.kill()
-        interrupted.send_signal(signal.SIGINT)
+        interrupted.send_signal(signal.SIGTERM)
         assert killed.wait(DEADLINE_S) == -signal.SIGKILL
-        assert interrupted.wait(DEADLINE_S) == -signal.SIGINT
+        assert interrupted.wait(DEADLINE_S) == -signal.SIGTERM
     assert list(map(result, waiting[:3])) == ["True", "2", "['step_1/weights']"]
     assert list(map(result, old)) == [os.strerror(errno.EIO)] * 3
     assert mounts.info_at(str(a.path)) == mounted and not problem(a)

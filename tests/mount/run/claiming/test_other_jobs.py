@@ -229,6 +229,17 @@ def test_owner_undoes_nothing_of_a_job_without_ckptfs(site, run):
     finish(site)
 
 
+def test_job_below_a_job_without_a_mount_is_refused(site):
+    (below := site.store / "sweep").mkdir()
+    (first := without_mount(site, 1, "echo ready; await end")).until_printed("ready")
+    wait_until(lambda: [*site.store.glob(".ckptfs-tier/bare.*")], "the note")
+    options = "--durable", str(below), "--mountpoint", str(below)
+    second = site.start("echo started", *options, node="b", SLURM_JOB_ID=2)
+    assert second.wait() == 1 and QUEUED in second.output and "started" not in second.output
+    finish(site, first)
+    site.start("true", *options, node="b", SLURM_JOB_ID=2).succeeds()
+
+
 def test_batch_script_of_several_nodes_gets_no_mount(site):
     task = without_mount(site, 1, "true")
     assert task.succeeds().endswith("only this node uses the directory\non-bare\n")

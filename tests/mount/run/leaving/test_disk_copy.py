@@ -1,6 +1,7 @@
 """After a failed upload, the next job has the files even if the site has erased the RAM."""
 
 import shutil
+import signal
 
 import pytest
 
@@ -95,6 +96,23 @@ def test_job_without_a_mount_does_not_pass_a_failed_upload(site):
         assert site.start(script, *place, CKPTFS_UMOUNT_DRAIN_S=0.5).wait() == 6
     task = site.start("echo started", *place, SLURM_JOB_ID=1, SLURM_JOB_NUM_NODES=3)
     assert task.wait() == 1 and "out/scores.json" in task.output and "started" not in task.output
+
+
+@long
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_signal_during_an_outage_copies_the_files_at_once(site, is_killed):
+    task = site.start(f"{OUTAGE}{SAVE.format(1)} echo ready; await never")
+    task.until_printed("ready")
+    task.signal_all(signal.SIGTERM)
+    task.until_printed("reboot")
+    if is_killed:
+        task.kill_all()
+        end_outage_and_erase_ram(site)
+        assert site.start(READ).succeeds() == "1\n"
+    else:
+        (site.base / "away").rename(site.store)
+        assert task.wait() == 128 + signal.SIGTERM
+    assert ((site.store / "step_1/w.pt").read_text(), site.leftovers()) == ("1\n", [])
 
 
 @long
