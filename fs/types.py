@@ -49,6 +49,16 @@ FH_INO_MASK = FH_WRITABLE - 1
 
 PROVISIONAL = -1  # the version of provisional attributes
 
+# With a directory store, the mode of an inode has further bits above those of stat(2).
+STAT_BITS = 0xFFFF
+# A program has chosen the mode, and has not left it to its umask. So it also limits an ACL in the store, and the first
+# chmod is a change even if it repeats the mode.
+CHOSEN_MODE = 1 << 16
+WITHHELD_SHIFT = (
+    17  # from here on: the rights that a default ACL will deny, so the kernel is not told of them
+)
+MODE_BITS = 0o7777 | ~STAT_BITS
+
 RENAME_NOREPLACE = 1
 RENAME_EXCHANGE = 2
 

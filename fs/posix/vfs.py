@@ -61,6 +61,7 @@ from fs.types import (
     FH_CACHED,
     FH_INO_MASK,
     FH_WRITABLE,
+    MODE_BITS,
     RENAME_EXCHANGE,
     SYMLINK_MAX_BYTES,
     Attr,
@@ -331,7 +332,7 @@ class Vfs:
             if op.uid:
                 attr = self._without_privileges(attr)
         if change.mode is not None:
-            attr = attr._replace(mode=stat.S_IFMT(attr.mode) | stat.S_IMODE(change.mode))
+            attr = attr._replace(mode=stat.S_IFMT(attr.mode) | change.mode & MODE_BITS)
         if change.uid is not None or change.gid is not None or change == Change():
             # an empty change is chown(-1, -1) or a request to drop suid; the filesystem has to implement both
             attr = self._chown(attr, change)
@@ -694,7 +695,7 @@ class Vfs:
     ) -> tuple[int, Attr]:
         """Creates a regular file and opens it. Returns the file handle and the attributes."""
         await self.arena.wait_before_open(flags)
-        new = self._new_attr(parent, stat.S_IFREG | stat.S_IMODE(mode), op)
+        new = self._new_attr(parent, stat.S_IFREG | mode & MODE_BITS, op)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
         if not writable:  # no writer will close it, so its first version is already complete
             new = new._replace(version=1)

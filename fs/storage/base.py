@@ -442,6 +442,10 @@ class PlainDirectory(Protocol):
         """Sets whether the owner of a directory may change it, if it exists and is this user's."""
         ...
 
+    def set_top(self, mode: int | None, gid: int | None) -> None:
+        """Changes the mode or the group of the directory itself."""
+        ...
+
     def keep_beside(self, key: str) -> str:
         """Gives a file a hidden name in its directory, before it is replaced. Returns that name."""
         ...

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from fs.storage.checksums import DIGEST_BYTES, Digests
-from fs.types import Attr
+from fs.types import CHOSEN_MODE, Attr
 
 PREFIX = "ckptfs-"
 MAX_VERSION = 1 << 48  # only the versions that a cluster saves are larger
@@ -75,7 +75,7 @@ def key_bytes(key: str) -> int:
 
 
 class ObjectMeta(NamedTuple):
-    """The file attributes in an object's metadata. None: missing or invalid."""
+    """The file attributes in an object's metadata. None: missing or invalid. *is_chosen*: see CHOSEN_MODE."""
 
     kind: str | None = None
     mode: int | None = None
@@ -85,28 +85,25 @@ class ObjectMeta(NamedTuple):
     version: int | None = None
     target: bytes | None = None
     digests: Digests | None = None
+    is_chosen: bool = False
 
 
 def metadata_of(attr: Attr, digests: Digests | None, target: bytes | None = None) -> dict[str, str]:
     """Returns the object metadata of a file, directory or symlink."""
     kind = {v: k for k, v in _KIND_MODES.items()}[stat.S_IFMT(attr.mode)]
-    meta = {
-        "kind": kind,
-        "mode": f"{stat.S_IMODE(attr.mode):04o}",
-        "uid": str(attr.uid),
-        "gid": str(attr.gid),
-        "mtime-ns": str(attr.mtime_ns),
-        "generation": str(attr.version),
-    }
+    meta = {"kind": kind, "mtime-ns": str(attr.mtime_ns), "generation": str(attr.version)}
     if target is not None and len(target) <= TARGET_IN_META_BYTES:
         meta["target"] = quote(target, safe="/")
     fields = {PREFIX + name: value for name, value in meta.items()}
+    fields |= rights_as_metadata(attr.mode, attr.uid, attr.gid)
     return fields if digests is None else fields | digests_as_metadata(digests)
 
 
 def rights_as_metadata(mode: int, uid: int, gid: int) -> dict[str, str]:
     """Returns the part of the metadata that has mode, owner and group."""
     fields = {"mode": f"{stat.S_IMODE(mode):04o}", "uid": str(uid), "gid": str(gid)}
+    if mode & CHOSEN_MODE:
+        fields["chosen"] = "1"
     return {PREFIX + name: value for name, value in fields.items()}
 
 
@@ -187,6 +184,7 @@ def parse_metadata(meta: dict[str, str], size: int) -> ObjectMeta:
         version=_number(fields.get("generation")),
         target=target,
         digests=_digests(fields, size),
+        is_chosen="chosen" in fields,
     )
 
 

@@ -2,14 +2,19 @@
 
 Invariants:
 - The root directory never opens by itself. `--mode` overrules the directories of the user who mounts, and no others.
-- A file follows the store only while the mount has no change of its own to upload.
+- A chmod or chgrp of the root directory reaches the store before it returns, because no object stands for it.
+- A file follows the store only while the mount has no change of its own rights to upload.
+- A new entry grants nothing that a default ACL will deny, unless the store is silent: a save must not wait for it.
 - One pass is bounded. Directories take turns apart from files, because each of them guards many.
 """
 
+import contextlib
+import errno
 import logging
 import math
 import os
 import stat
+import threading
 from functools import partial
 
 import trio
@@ -18,8 +23,11 @@ from fs.errors import CkptfsError, FsError
 from fs.metadata.bucket_entries import NO_ETAG, attr_from_metadata, closed_directory
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import PlainDirectory, StoreError, StoreRefused, as_directory
+from fs.storage.directory.acls import DEFAULT_ACL, default_mode, least_mode
+from fs.storage.directory.permissions import after_chmod
 from fs.storage.directory.reach import Permissions, read_reach
 from fs.storage.local_ids import OVERFLOW_ID, is_real_root, local_gid, serves_others
+from fs.storage.object_metadata import name_of_part
 from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Attr, Change, Op
 from mount.node.node import Node
@@ -40,6 +48,8 @@ class StoreRights:
         self._configured = configured
         self._directory = None if node.store is None else as_directory(node.store)
         self._has_read_store = False
+        self._withheld: dict[int, tuple[float, int]] = {}  # by directory: until when, and the bits
+        self._silent: threading.Event | None = None  # ends with a request that was too slow
         self._after = {True: "", False: ""}  # the last directory and file that have had their turn
 
     async def set_root(self) -> None:
@@ -60,9 +70,73 @@ class StoreRights:
             self._has_read_store = False
             log.error("cannot set the mode and owner of the root directory: %s", error)
 
+    async def before_root_change(self, change: Change, op: Op) -> None:
+        """Passes a chmod or a chgrp of the root directory on to the store. Raises FsError."""
+        root, directory = self._node.vfs.getattr(ROOT_INO), self._directory
+        if directory is None or (change.mode is None and change.gid in (None, root.gid)):
+            return
+        mode = root.mode if change.mode is None else change.mode
+        # a mount that overrules its private store must not open it
+        may_widen = directory.is_covered or not self._overrules(mode)
+
+        def pass_on() -> None:
+            if (top := directory.status("")) is None:
+                raise StoreError("its directory is missing")
+            if may_widen and op.uid in (0, os.geteuid(), top.st_uid):
+                special = (root.mode ^ mode) & ~0o777
+                wanted = after_chmod(top.st_mode, root.mode, mode) & 0o777
+                wanted |= top.st_mode & 0o7000 & ~special | mode & special
+                gid = None if change.gid == root.gid else change.gid
+            else:
+                wanted, gid = top.st_mode & (mode | ~0o077), None
+            directory.set_top(None if change.mode is None else stat.S_IMODE(wanted), gid)
+
+        try:
+            await run_in_thread(pass_on, abandon_on_cancel=True)
+        except StoreError as error:
+            log.warning("cannot change the mode or group of the store: %s", error)
+            is_denied = isinstance(error.__cause__, PermissionError)
+            raise FsError(errno.EPERM if is_denied else errno.EIO) from error
+
+    async def withheld_in(self, parent: int) -> int:
+        """Returns the bits of a mode that a default ACL denies to somebody in the new entries of a directory."""
+        until_s, bits = self._withheld.get(parent, (-math.inf, 0))
+        is_silent = self._silent is not None and not self._silent.is_set()
+        if trio.current_time() < until_s or is_silent or not self._is_shared():
+            return bits
+        top, done = os.fsencode(self._node.core.settings.store_directory), threading.Event()
+        key = next(iter(self._node.core.paths.keys(parent)), "")
+
+        def read() -> int:
+            try:
+                names = [name_of_part(part) for part in key.split("/")]
+                while names and not os.path.isdir(os.path.join(top, *names)):
+                    names.pop()  # it is not stored yet, and will inherit
+                widest = default_mode(path := os.path.join(top, *names))
+                return 0 if widest is None else 0o077 & ~least_mode(path, widest, DEFAULT_ACL)
+            finally:
+                done.set()
+
+        with trio.move_on_after(RETRY_S), contextlib.suppress(OSError):
+            bits = await run_in_thread(read, abandon_on_cancel=True)
+        if not done.is_set():
+            self._silent = done
+        if len(self._withheld) > PAGE_ROWS:
+            self._withheld.clear()
+        self._withheld[parent] = trio.current_time() + INTERVAL_S, bits
+        return bits
+
+    def _is_shared(self) -> bool:
+        """Only the job sees a mount that covers its store."""
+        return self._directory is not None and not self._directory.is_covered and serves_others()
+
+    def _overrules(self, mode: int) -> bool:
+        """Only `--mode`, also that of another node, or a chmod lets others write in root's mount."""
+        return "mode" in self._configured or (is_real_root() and bool(mode & 0o022))
+
     async def run(self) -> None:
-        """Follows the store until cancelled. Only the job sees a mount that covers its store."""
-        if self._directory is None or self._directory.is_covered or not serves_others():
+        """Follows the store until cancelled."""
+        if not self._is_shared():
             return
         while True:
             if self._has_read_store:
@@ -102,12 +176,11 @@ class StoreRights:
 
     async def _closed(self, root: Permissions) -> Permissions:
         """Returns the rights of the root directory without those that the store denies."""
-        if self._directory is None or self._directory.is_covered or not serves_others():
+        if not self._is_shared():
             return root
         path, me = self._node.core.settings.store_directory, os.geteuid()
         reach = await run_in_thread(read_reach, path, abandon_on_cancel=True)
-        # only `--mode`, also that of another node, or a chmod lets others write in root's mount
-        if "mode" in self._configured or (is_real_root() and root.mode & 0o022):
+        if self._overrules(root.mode):
             reach = reach.ignoring((me, OVERFLOW_ID))
         wanted = reach.close(
             root,
@@ -141,7 +214,7 @@ class StoreRights:
         if info is None or info.etag != row.etag or (attr := _at_rest(transfer, row)) is None:
             return
         stored = _rights_of(attr_from_metadata(attr, info, None))
-        if (stored.uid, stored.gid) != (attr.uid, attr.gid) or attr.mode & ~stored.mode & 0o077:
+        if (stored.uid, stored.gid) != (attr.uid, attr.gid) or attr.mode & ~stored.mode & 0o777:
             await self._correct(attr, stored)
 
     async def _set(self, attr: Attr, wanted: Permissions) -> None:
@@ -162,12 +235,11 @@ def _rights_of(attr: Attr) -> Permissions:
 
 
 def _at_rest(transfer: TransferContext, row: StoredObject) -> Attr | None:
-    """Returns the file or directory of a record, if the two agree."""
+    """Returns the file or directory of a record, if the two have the same rights. It may be open, as a log is."""
     attr = transfer.paths.find(row.key)
     if attr is None or attr.is_provisional or stat.S_ISLNK(attr.mode):
         return None
-    is_stored = row.has_contents_of(attr) and row.has_attributes_of(attr)
-    is_current = transfer.objects.get(row.key) == row
-    return (
-        attr if is_stored and is_current and not transfer.open_files.has_writers(attr.ino) else None
-    )
+    is_same = transfer.objects.are_of_one_file(row, row._replace(ino=attr.ino))
+    is_stored = is_same and (row.mode, row.uid, row.gid) == (attr.mode, attr.uid, attr.gid)
+    is_current = transfer.objects.get(row.key) == row and not transfer.objects.is_unsure(row.key)
+    return attr if is_stored and is_current else None

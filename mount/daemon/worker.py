@@ -149,9 +149,10 @@ async def _serve(
     last_drain: LastDrain,
     earlier: KernelState | None,
     pauses: Pauses | None,
+    rights: StoreRights,
 ) -> None:
     vfs, resources = node.vfs, node.core.resources
-    run_dir, rights = Path(arguments["run_dir"]), StoreRights(node, arguments["root"])
+    run_dir = Path(arguments["run_dir"])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(link.serve, node, last_drain)
         await nursery.start(session.run)
@@ -313,11 +314,15 @@ def main() -> None:
             node.store_looks,
             last_drain.before_statfs,
         )
+    rights = StoreRights(node, arguments["root"])
+    ops.stored_rights = rights if core.settings.store_directory else None
     pauses = None
     if resources.claim is not None and resources.is_job:
         ops.gate = pauses = Pauses(Path(arguments["run_dir"]), resources.claim.ownership)
     pyfuse3.init(ops, f"/dev/fd/{session.theirs.fileno()}", {"default_permissions"})
     try:
-        trio.run(_serve, node, session, arguments, link, control, last_drain, earlier, pauses)
+        trio.run(
+            _serve, node, session, arguments, link, control, last_drain, earlier, pauses, rights
+        )
     finally:
         pyfuse3.close(unmount=False)

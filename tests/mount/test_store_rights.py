@@ -5,6 +5,7 @@ import os
 import random
 import stat
 import struct
+import subprocess
 from functools import partial
 
 import pytest
@@ -26,6 +27,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.mount
 
 SEED = int(os.environ.get("CKPTFS_SEED", "1"))
+ROUNDS = int(os.environ.get("CKPTFS_ROUNDS", "2"))
 USERS = {ME: (PROJECT, TEAM), COLLEAGUE: (PROJECT,), GUEST: (TEAM,)}
 GROUPS = (0, ME, PROJECT, TEAM)
 
@@ -190,10 +192,16 @@ def test_running_mount_follows_the_rights_in_its_store(base, mount_on):
     mount = mount_on(store)
     for name in names:
         (mount.path / name).stat()
-        shuffle_rights(rng, store / name)
-    before = {name: facts(store / name) for name in names}
-    bare = granted(store, names)
-    wait_until(lambda: granted(mount.path, names) <= bare, "the new rights", 0.5)
+    with contextlib.ExitStack() as logs:
+        for name in names:
+            if "/" in name and rng.random() < 0.3:
+                logs.enter_context(open(mount.path / name, "ab"))
+            shuffle_rights(rng, store / name)
+            if rng.random() < 0.3:  # chmod a-w
+                (store / name).chmod((store / name).stat().st_mode & ~0o222)
+        before = {name: facts(store / name) for name in names}
+        bare = granted(store, names)
+        wait_until(lambda: granted(mount.path, names) <= bare, "the new rights", 0.5)
     mount.cli("wait", str(mount.path))
     assert {name: facts(store / name) for name in names} == before
 
@@ -332,6 +340,158 @@ def test_job_without_root_widens_no_file_that_it_renames(base, is_container):
         _, gid, _, acl = before[old]
         can_be_kept = gid == ME and not acl if is_container else gid != 0
         assert facts(store / name) == before[old] or not can_be_kept, name
+
+
+# (command, whether the result must equal that of the bare directory). $f is a file of an earlier job in $d.
+CHANGES = (
+    ("echo new > $f.tmp; mv $f.tmp $f", True),
+    ("rm $f; echo new > $f", True),
+    ("mv $f $f.old; echo new > $f", True),
+    ("rm $f; yes | head -c 9000000 > $f", True),
+    ("rm -r $d; mkdir $d; echo new > $f", True),
+    ("rm -r $d; mkdir -p $d/new; yes | head -c 9000000 > $d/new/f; echo new > $f", True),
+    ("mv $d $d.old; mkdir $d; echo new > $f", True),
+    ("mv $d $d.old; mkdir $d; yes | head -c 9000000 > $f", True),
+    ("mkdir $d.tmp; echo new > $d.tmp/last.pt; rm -r $d; mv $d.tmp $d", True),
+    ("sed -i s/old/new/ $f", False),
+    ("echo new > $f.tmp; chmod $m $f.tmp; mv $f.tmp $f", False),
+    ("chmod $m $f; chmod $M $d", False),
+    ("echo new > $f; chmod $m $f", False),
+    ("chmod $m $f; echo new >> $f", False),
+    ("chmod $m $f; mv $f $f.old", False),
+    ("chmod $M $d; mv $d $d.old", False),
+    ("mkdir $d/new; echo new > $d/new/f; chmod $m $d/new/f; chmod $M $d/new", False),
+    ("mkdir $d/new; echo new > $d/new/f; LATER chmod $m $d/new/f; chmod $M $d/new", False),
+    ("mkdir $d/new; echo new > $d/new/f; LATER chmod -R go-w $d", False),
+    ("echo new > $d/new; LATER chmod u+x $d/new", False),
+    ("mkdir -m $M $d/new; cp /etc/passwd $d/new/f; cp /bin/true $d/f", False),
+)
+
+
+def names_in(top):
+    return sorted(str(path.relative_to(top)) for path in top.rglob("*") if HIDDEN not in path.parts)
+
+
+def random_job(rng, tops, rounds):
+    """Gives the same random tree to all *tops*. Returns a script, and the directories with an exact result."""
+    first, later, exact = [], [], []
+    for number in range(rounds * len(CHANGES)):
+        seed, (command, is_exact) = rng.random(), CHANGES[number % len(CHANGES)]
+        for top in tops:
+            same = random.Random(seed)
+            (folder := top / f"p{number}/d").mkdir(parents=True)
+            (folder / "last.pt").write_text("old")
+            for path in (folder.parent, folder, folder / "last.pt"):
+                shuffle_rights(same, path, (ME,), acl_share=0.6 * (path != folder.parent))
+                os.chown(path, ME, same.choice((ME, PROJECT, TEAM)))
+                if path.is_dir() and same.random() < 0.6:
+                    os.setxattr(path, DEFAULT_ACL, random_acl(same, (0, 5, 7, 7)))
+            folder.parent.chmod(folder.parent.stat().st_mode | 0o055)
+        mode = rng.choice(("644 755", "644 755", "664 775", "640 750", "600 700")).split()
+        names = f"d=p{number}/d f=p{number}/d/last.pt m={mode[0]} M={mode[1]}"
+        if number >= 2 * len(CHANGES):  # the disk is small
+            command = command.replace("9000000", "9")
+        now, _, then = command.partition("LATER")
+        first.append(f"{names}; {now}")
+        later.append(f"{names}; {then}")
+        exact += [f"p{number}"] * is_exact
+    return "\n".join((*first, "upload", *later)), exact
+
+
+def compare(direct, store, script, exact):
+    def rights(path):
+        """The umask still keeps all others from writing, whatever a default ACL says."""
+        uid, gid, mode, acl = facts(path)
+        return uid, gid, int(mode, 8) & ~stat.S_IWOTH, acl[:-8]
+
+    names = names_in(direct)
+    assert names == names_in(store)
+    wider = {name for _, name, _ in granted(store, names) - granted(direct, names)}
+    wider |= {
+        name
+        for name in names
+        if name.partition("/")[0] in exact and rights(store / name) != rights(direct / name)
+    }
+    for name in sorted(wider):
+        print(name, [line for line in script.splitlines() if f"={name.partition('/')[0]}/" in line])
+        for *numbers, acl in facts(direct / name), facts(store / name):
+            print("   ", *numbers, *struct.iter_unpack("<HHi", acl[4:]))
+    assert not wider
+
+
+def test_job_that_replaces_and_protects_files_grants_no_more(base):
+    site = UserSite(base, "ext4")
+    direct, store = tops = site.shared / "direct", site.shared / "store"
+    script, exact = random_job(random.Random(SEED), tops, ROUNDS)
+    site.run(direct, script)
+    site.run(store, script, mountpoint=store)
+    compare(direct, store, script, exact)
+
+
+@pytest.mark.long
+def test_user_who_replaces_and_protects_files_grants_no_more(base, mount_on):
+    site = UserSite(base, "ext4")
+    direct, store = tops = site.shared / "direct", site.shared / "store"
+    script, _ = random_job(random.Random(SEED + 1), tops, ROUNDS)
+    mount = mount_on(store)
+    for part in script.split("\nupload\n"):
+        site.run(direct, part)
+        in_child(partial(run_script, mount.path, part), ME, groups=USERS[ME])
+        mount.cli("wait", str(mount.path))
+    compare(direct, store, script, ())
+
+
+def test_new_entries_grant_nothing_that_a_default_acl_denies(base, mount_on):
+    rng, (direct, store) = random.Random(SEED), (tops := (base / "direct", base / "store"))
+    for number in range(30):
+        acl = random_acl(rng, (0, 5, 5, 7))
+        for top in tops:
+            (folder := top / f"d{number}").mkdir(parents=True)
+            os.chown(folder, ME, PROJECT)
+            os.setxattr(folder, DEFAULT_ACL, acl)
+    mount = mount_on(store)
+    script = "for d in d*; do mkdir $d/new; echo 1 >$d/f; echo 1 >$d/new/f; cp /etc/passwd $d; done"
+    for top in (direct, mount.path):
+        in_child(partial(run_script, top, script), ME, groups=USERS[ME])
+    names = names_in(direct)
+    shown, bare = granted(mount.path, names), granted(direct, names)
+    assert not shown - bare and len(shown) > len(bare) / 2
+    mount.cli("wait", str(mount.path))
+    compare(direct, store, script, ())
+    # The store still gives what the mount withholds. Only a chosen mode under an empty mask loses rights.
+    lost = bare - granted(store, names)
+    assert not {name for _, name, right in lost if right != os.W_OK and "passwd" not in name}
+
+
+def run_script(top, script):
+    subprocess.run(["sh", "-ec", script], cwd=top, umask=0o022, check=True)
+
+
+def test_chmod_of_the_top_directory_reaches_the_store(base):
+    rng, site = random.Random(SEED), UserSite(base, "ext4")
+    direct, store = site.shared / "direct", site.shared / "store"
+    acl = random_acl(rng, (5, 7))
+    for top in (direct, store):
+        os.setxattr(top, ACCESS_ACL, acl)
+    for modes in ("700", "750 g+w o+rx +t o-r"):
+        script = "".join(f"chmod {mode} .; " for mode in modes.split()) + "echo 1 > model.pt"
+        site.run(direct, script)
+        site.run(store, script, mountpoint=store)
+        assert facts(store) == facts(direct)
+
+
+def test_chmod_of_a_colleagues_top_directory_is_refused(base):
+    store = (site := UserSite(base, "ext4")).shared / "store"
+    script = "chmod 700 . 2>&1 | grep -c 'not permitted'; stat -c %a ."
+    assert site.run(store, script, COLLEAGUE, store).split() == ["1", "2775"]
+
+
+def test_chmod_of_roots_mount_opens_no_store_that_it_overrules(base, mount_on):
+    (store := base / "store").mkdir()
+    mount = mount_on(store)
+    for mode, stored in ((0o700, 0o700), (0o750, 0o750), (0o1777, 0o750), (0o770, 0o750)):
+        mount.path.chmod(mode)
+        assert (mount.path.stat().st_mode & 0o7777, store.stat().st_mode & 0o7777) == (mode, stored)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 NFS4_ACL = "system.nfs4_acl"
 _IMPOSSIBLE = errno.EPERM, errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS
-_USER, _OWNING_GROUP, _GROUP = 2, 4, 8  # tags of acl(5)
+_USER, _OWNING_GROUP, _GROUP, _MASK, _OTHER = 2, 4, 8, 16, 32  # tags of acl(5)
 _UNKNOWN_ID = -1
 _ALLOW, _DENY, _INHERIT_ONLY = 0, 1, 8  # RFC 7530, section 6.2.1
 _NFS4_RIGHTS = {4: 0x1, 2: 0x2, 1: 0x20}  # by their bit in a mode
@@ -57,14 +57,14 @@ def has_unknown_ids(fd: int) -> bool:
     return any(tag in (_USER, _GROUP) and number == _UNKNOWN_ID for tag, _, number in _entries(fd))
 
 
-def least_mode(target: int | bytes, mode: int) -> int:
+def least_mode(target: int | bytes, mode: int, name: str = ACCESS_ACL) -> int:
     """Returns *mode* without the bits that would give anybody more than the ACL of *target* gives with that mode.
 
     With a POSIX ACL, the bits of the group are only a mask. A named user may be in the group, or not.
     """
     mask = group = mode >> 3 & 7
     other = mode & 7
-    for tag, rights, _ in _entries(target):
+    for tag, rights, _ in _entries(target, name):
         if tag in (_USER, _OWNING_GROUP):
             group &= rights
         if tag in (_USER, _GROUP):
@@ -75,9 +75,17 @@ def least_mode(target: int | bytes, mode: int) -> int:
     return mode & ~(stat.S_IRWXG | stat.S_IRWXO) | group << 3 | other
 
 
-def _entries(target: int | bytes) -> Iterator[tuple[int, int, int]]:
+def default_mode(folder: int | bytes) -> int | None:
+    """Returns the widest mode that the default ACL of a directory leaves to a new entry; None without one."""
+    rights = {tag: rights for tag, rights, _ in _entries(folder, DEFAULT_ACL)}
+    if not rights:
+        return None
+    return 0o7700 | rights.get(_MASK, rights[_OWNING_GROUP]) << 3 | rights[_OTHER]
+
+
+def _entries(target: int | bytes, name: str = ACCESS_ACL) -> Iterator[tuple[int, int, int]]:
     """Yields tag, rights and ID of each entry of a POSIX ACL."""
-    return struct.iter_unpack("<HHi", read_acl(target, ACCESS_ACL)[4:])
+    return struct.iter_unpack("<HHi", read_acl(target, name)[4:])
 
 
 def _nfs4_rights(acl: bytes, surely: tuple[bytes, ...], never: tuple[bytes, ...]) -> int:

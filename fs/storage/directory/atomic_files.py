@@ -42,6 +42,7 @@ from fs.storage.directory.attributes import (
     version_of,
 )
 from fs.storage.directory.directories import STAGING, Directories
+from fs.storage.directory.permissions import NO_PREDECESSOR
 from fs.storage.directory.tree import (
     MISSING,
     NO_SYMLINK,
@@ -60,7 +61,7 @@ PUBLISH_ATTEMPTS = 10
 LOCK_WAIT_S, LOCK_POLL_S = 5.0, 0.01
 NEW_FILE = os.O_RDWR | os.O_CREAT | os.O_EXCL
 _NO_EXCHANGE = errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EPERM
-_NO_PREDECESSOR = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EACCES, errno.EPERM
+_NO_OLD_FILE = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EACCES, errno.EPERM
 
 
 class AtomicFiles:
@@ -143,8 +144,16 @@ class AtomicFiles:
         wanted = parse_metadata(dict(meta), -1)
         if wanted.mtime_ns is not None:
             os.utime(fd, ns=(time.time_ns(), wanted.mtime_ns))  # sites purge by the access time
+        earlier = self._attributes.earlier.predecessors.get(key)
         if is_record(key):
             self._tree.share(fd, _record_mode(meta))
+        elif not original and earlier and earlier.etag == NO_PREDECESSOR.etag:
+            with self._directories.lock:
+                is_set = self._directories.inherit_anew(fd, key, wanted)
+            if not is_set:
+                permissions.set_like_new(fd, os.path.dirname(temporary), wanted)
+            with contextlib.suppress(ObjectMissing, PermissionError), self.opened(key) as (old, _):
+                permissions.limit_like(fd, old, wanted)
         elif not self._inherit(fd, key, wanted, original):
             permissions.set_like_new(fd, os.path.dirname(temporary), wanted)
         return self._record(fd, key, meta, etag or secrets.token_hex(16))
@@ -168,7 +177,7 @@ class AtomicFiles:
                         descriptor(stack.enter_context(self._tree.entry(key)))
                     )
                 except OSError as error:
-                    if error.errno not in _NO_PREDECESSOR:
+                    if error.errno not in _NO_OLD_FILE:
                         raise
                     return False
             if (known := self._attributes.known(old, key)) is None:
@@ -392,7 +401,9 @@ class AtomicFiles:
             ):
                 return False
             self._directories.require(key, expect)
-            permissions.apply_changes(fd, (recorded or source).meta, meta)
+            earlier = self._attributes.earlier.predecessors.get(key, NO_PREDECESSOR)
+            known = earlier.rights if earlier.key == source.key else {}
+            permissions.apply_changes(fd, known or (recorded or source).meta, meta)
             self._record(fd, key, meta, source.etag)
             self.publish(path, key, expect, source.key)
             return True

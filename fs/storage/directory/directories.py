@@ -27,7 +27,7 @@ from fs.storage.base import (
 from fs.storage.directory import permissions
 from fs.storage.directory.acls import DEFAULT_ACL, if_permitted, read_acl
 from fs.storage.directory.attributes import AttributeTable, ObjectAttributes, version_of
-from fs.storage.directory.permissions import inherit_alike
+from fs.storage.directory.permissions import NO_PREDECESSOR, inherit_alike, shown_mode
 from fs.storage.directory.tree import (
     MISSING,
     Tree,
@@ -40,7 +40,7 @@ from fs.storage.directory.tree import (
     sync_parent,
 )
 from fs.storage.nested_stores import prefixes_above
-from fs.storage.object_metadata import parse_metadata
+from fs.storage.object_metadata import ObjectMeta, parse_metadata
 
 STALE_S = 24 * 3600.0
 STAGING = f"{HIDDEN}.new-"  # begins the name of a staging directory outside of the hidden folder
@@ -101,15 +101,20 @@ class Directories:
                 recorded = self._attributes.load(fd, key, before)
                 # a directory that has just been made is implicit, and has none of the earlier rights
                 is_object = not recorded or recorded.implicit is None
-                earlier = self._attributes.earlier.get(key)[0] if is_object else {}
+                noted = self._attributes.earlier.get(key)[0]
+                earlier = noted if is_object else {}
                 if model is not None and (known := self._attributes.known(*model)):
                     permissions.set_like_old(fd, model[0], wanted, known, is_copy=True)
                 elif earlier and not permissions.are_alike(earlier, meta):
                     # the other attributes may have been changed in the store
                     permissions.apply_changes(fd, earlier, meta)
-                else:
+                elif not self.inherit_anew(fd, key, wanted):
                     permissions.set_owner(fd, wanted)
-                    if wanted.mode is not None and not _follows_acl(fd, wanted.mode, recorded):
+                    # the mount may only have followed the store
+                    is_seen = noted and not wanted.is_chosen and wanted.mode == shown_mode(fd)
+                    if not is_object and not is_seen and wanted.mode is not None:
+                        permissions.set_first_mode(fd, wanted)
+                    elif wanted.mode is not None and not _follows_acl(fd, meta, recorded):
                         permissions.change_mode(fd, wanted.mode)
                 self._attributes.save(fd, key, ObjectAttributes(etag, dict(meta), 0, ()))
                 if _access(os.fstat(fd)) != _access(before):
@@ -117,6 +122,26 @@ class Directories:
         if wanted.mtime_ns is not None:
             self.set_time(key, wanted.mtime_ns)
         return etag
+
+    def inherit_anew(self, fd: int, key: str, wanted: ObjectMeta) -> bool:
+        """Gives an entry of a re-created directory the rights of a new one. Returns False for any other entry.
+
+        After `rm -r out; mkdir out`, the store may never have lost the old `out`, with its group and its ACLs.
+        """
+        earlier = self._attributes.earlier.predecessors.get(key)
+        if earlier is None or earlier.etag != NO_PREDECESSOR.etag or not earlier.key:
+            return False
+        with (
+            contextlib.suppress(*MISSING, PermissionError),
+            self._tree.directory(earlier.key.lstrip("/")) as home,
+            _inside(home) as model,
+        ):
+            if not key.endswith("/"):
+                os.close(os.open(model := model + b"data", os.O_CREAT | os.O_EXCL, 0o600))
+            with descriptor(model) as model_fd:
+                permissions.set_like_model(fd, model_fd, home, wanted)
+            return True
+        return False
 
     def _make_like(self, model: int, key: str) -> None:
         """Creates a missing directory with the group and the default ACL of an open one."""
@@ -309,23 +334,28 @@ def _make_heir(model: bytes, path: bytes, mode: int) -> None:
         os.mkdir(path, mode)
 
 
-def _create_inside(home: bytes, path: bytes) -> None:
-    """Creates a file in a private directory inside *home*, and links it: Lustre locks all for a rename."""
+@contextlib.contextmanager
+def _inside(home: bytes) -> Iterator[bytes]:
+    """Yields the path, ending in "/", of a private directory inside *home*. It may get the file "data"."""
     inside, before = home + (STAGING + secrets.token_hex(8)).encode(), os.stat(home)
     os.mkdir(inside, 0o700)
     try:
         with descriptor(inside, os.O_DIRECTORY) as fd:
-            first = path_of(fd) + b"data"
-            with descriptor(first, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666):
-                pass
             try:
-                os.link(first, path, follow_symlinks=False)
+                yield path_of(fd)
             finally:
-                os.unlink(first)
+                _try(os.unlink, path_of(fd) + b"data")
     finally:
         _try(os.rmdir, inside)
         with if_permitted():  # scripts choose a checkpoint with `ls -t`
             os.utime(home, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def _create_inside(home: bytes, path: bytes) -> None:
+    """Creates a file in a private directory inside *home*, and links it: Lustre locks all for a rename."""
+    with _inside(home) as folder:
+        os.close(os.open(folder + b"data", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666))
+        os.link(folder + b"data", path, follow_symlinks=False)
 
 
 def _has_only_deleted(path: bytes) -> bool:
@@ -342,9 +372,7 @@ def _access(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_mode, status.st_uid, status.st_gid
 
 
-def _follows_acl(fd: int, mode: int, recorded: ObjectAttributes | None) -> bool:
+def _follows_acl(fd: int, meta: Meta, recorded: ObjectAttributes | None) -> bool:
     """Returns whether a directory keeps the mode that a default ACL has given it."""
-    if recorded is None or not read_acl(fd, DEFAULT_ACL):
-        return False
-    is_unchanged = parse_metadata(recorded.meta, 0).mode in (None, mode)
-    return is_unchanged and permissions.is_from_umask(mode, is_directory=True)
+    is_unchanged = recorded is not None and permissions.are_alike(recorded.meta, meta)
+    return is_unchanged and bool(read_acl(fd, DEFAULT_ACL))

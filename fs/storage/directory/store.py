@@ -316,6 +316,16 @@ class DirectoryStore:
         with self._errors("changing the mode of", prefix):
             self._directories.set_writable(prefix, is_writable)
 
+    def set_top(self, mode: int | None, gid: int | None) -> None:
+        with self._errors("changing the rights of", ""):
+            if gid is not None:
+                os.chown(self._root, -1, gid)
+            if (
+                mode is not None
+                and mode | stat.S_IRWXU != stat.S_IMODE(os.stat(self._root).st_mode) | stat.S_IRWXU
+            ):
+                os.chmod(self._root, mode | stat.S_IRWXU)
+
     def look_at(self, key: str) -> ObjectInfo | None:
         with contextlib.suppress(ObjectMissing):
             return self.head(key)

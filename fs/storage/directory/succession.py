@@ -20,6 +20,12 @@ from fs.storage.directory.acls import copy_acls, has_unknown_ids, have_same_acl,
 from fs.storage.local_ids import forget_namespace, is_ambiguous_gid, knows_all_ids
 
 _PEER = struct.Struct("iII")  # struct ucred of unix(7): pid, uid, gid
+_FROM_OWNER, _FROM_ANYBODY, _COMPARE = b"0", b"1", b"2"
+
+
+def have_same_rights(one: int, other: int) -> bool:
+    """Returns whether two files are known to have the same group and ACL."""
+    return _pass_on(one, other, _COMPARE)
 
 
 def pass_on(source: int, target: int, *, from_anybody: bool) -> bool:
@@ -27,11 +33,15 @@ def pass_on(source: int, target: int, *, from_anybody: bool) -> bool:
 
     Without *from_anybody*, another owner's are only compared: a colleague could plant them.
     """
+    return _pass_on(source, target, _FROM_ANYBODY if from_anybody else _FROM_OWNER)
+
+
+def _pass_on(source: int, target: int, how: bytes) -> bool:
     old, new = os.fstat(source), os.fstat(target)
     is_ambiguous = is_ambiguous_gid(old.st_gid) or has_unknown_ids(source)
-    if is_ambiguous and (answer := _ask_outside(source, target, from_anybody)):
+    if is_ambiguous and (answer := _ask_outside(source, target, how)):
         return answer == b"1"
-    if from_anybody or old.st_uid == new.st_uid:
+    if how == _FROM_ANYBODY or (how == _FROM_OWNER and old.st_uid == new.st_uid):
         if old.st_gid != new.st_gid and not is_ambiguous_gid(old.st_gid):
             with if_permitted():
                 os.fchown(target, -1, old.st_gid)
@@ -76,12 +86,12 @@ def _is_own(link: socket.socket) -> bool:
     return bool(_PEER.unpack(peer)[1] == os.geteuid())
 
 
-def _ask_outside(source: int, target: int, from_anybody: bool) -> bytes:
+def _ask_outside(source: int, target: int, how: bytes) -> bytes:
     """Returns the result of `pass_on` as a digit; b"" without an answer."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as link:
         link.connect(_address())
         if _is_own(link):
-            socket.send_fds(link, [b"%d" % from_anybody], [source, target])
+            socket.send_fds(link, [how], [source, target])
             return link.recv(1)
     return b""
 
@@ -103,4 +113,4 @@ def _serve(listener: socket.socket, reader: int) -> None:
                 for fd in fds:
                     stack.callback(os.close, fd)
                 if len(fds) == 2:
-                    link.send(b"%d" % pass_on(fds[0], fds[1], from_anybody=flag == b"1"))
+                    link.send(b"%d" % _pass_on(fds[0], fds[1], flag))

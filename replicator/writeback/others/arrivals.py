@@ -38,7 +38,7 @@ from fs.storage.directory.updated_files import LOCK, SUFFIXES, belongs_to_fork, 
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import MAX_VERSION
 from fs.threads import in_slices, run_in_thread
-from fs.types import ROOT_INO, Attr
+from fs.types import ROOT_INO, STAT_BITS, Attr
 from replicator.writeback.publisher import Publisher
 from replicator.writeback.transfer.proof import is_from_ckptfs
 
@@ -317,7 +317,7 @@ class Arrivals:
         if new is not None:
             is_same = (new.info.etag, new.attr.mode, new.attr.size) == (
                 row.etag,
-                old.mode,
+                old.mode & STAT_BITS,
                 old.size,
             )
             is_relinked = row.is_relinked(listed_object(row.key, new.info))

@@ -28,7 +28,7 @@ from fs.storage.base import HIDDEN, PlainDirectory, StoreRefused
 from fs.storage.directory.attributes import is_plain, plain_etag
 from fs.storage.nested_stores import prefixes_above
 from fs.threads import in_slices, run_in_thread
-from fs.types import PROVISIONAL
+from fs.types import PROVISIONAL, STAT_BITS
 from replicator.writeback.context import TransferContext
 from replicator.writeback.others.arrivals import Arrivals
 from replicator.writeback.transfer.proof import head_or_none
@@ -229,7 +229,7 @@ def _differs(row: StoredObject, status: os.stat_result) -> bool:
     if is_plain(row.etag):
         return (plain_etag(status), status.st_mode, status.st_size) != (
             row.etag,
-            row.mode,
+            row.mode & STAT_BITS,
             row.size,
         )
     has_time = status.st_mtime_ns in (row.mtime_ns, row.mtime_ns - row.mtime_ns % 10**9)

@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import os
 import stat
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -21,7 +22,10 @@ from fs.storage.base import (
     StoreRefused,
     as_directory,
 )
-from fs.storage.directory.permissions import mode_for_any_group
+from fs.storage.directory.directories import STAGING
+from fs.storage.directory.permissions import NO_PREDECESSOR, mode_for_any_group
+from fs.storage.directory.tree import is_hidden, parent_of
+from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import is_symlink, rights_as_metadata
 from fs.types import InodeNumber
 from replicator.writeback.context import TransferContext
@@ -37,6 +41,8 @@ class Predecessors:
         self._transfer = transfer
         self._directory = as_directory(transfer.store)
         self._left: dict[InodeNumber, EarlierObject] = {}
+        # directories that have lost their key; an upload in parts may have begun below them
+        self._left_folders: deque[str] = deque(maxlen=MAX_OPEN)
         self._ended: set[InodeNumber] = set()  # their records in etcd go with the next one
 
     def _rows(self, number: InodeNumber) -> list[StoredObject]:
@@ -54,9 +60,11 @@ class Predecessors:
         if self._directory is None or (row := objects.get(key)) is None:
             return
         number = self._transfer.index.node_ids.ino(row.ino)
-        if (wanted and objects.are_of_one_file(row, wanted)) or not self._has_name(number):
+        if wanted and objects.are_of_one_file(row, wanted):
             return
-        if self._rows(number) == [row]:
+        if key.endswith("/"):
+            self._left_folders.append(key)
+        if self._has_name(number) and self._rows(number) == [row]:
             left = await self._transfer.caller.attempt(key, "reading", partial(self._open, row))
             self._left[number] = left
             with self._transfer.index.transaction():
@@ -88,7 +96,7 @@ class Predecessors:
                     self._ended.add(number)
 
     def find(self, key: str, ino: int) -> EarlierObject | None:
-        """Returns None for a new file, and for one that has an object under this key."""
+        """Returns None for a new name, and for a file that has an object under this key."""
         if self._directory is None:
             return None
         rows = self._rows(number := self._transfer.index.node_ids.ino(ino))
@@ -96,8 +104,34 @@ class Predecessors:
             return None
         if found := self._left.get(number) or next(map(_predecessor, rows), None):
             return found
-        widest = self._transfer.objects.former_mode(number)
-        return EarlierObject("", ABSENT, {}, widest=widest) if widest else None
+        if widest := self._transfer.objects.former_mode(number):
+            return EarlierObject("", ABSENT, {}, widest=widest)
+        if (home := self._home_of(key, ino)) is not None:
+            return NO_PREDECESSOR._replace(key="/" + home)
+        return NO_PREDECESSOR if self._has_other(key, ino) else None
+
+    def _has_other(self, key: str, ino: int) -> bool:
+        """Returns whether the object of a key is known to be of another inode. Old node ids are forgotten."""
+        row, node_ids = self._transfer.objects.get(key), self._transfer.index.node_ids
+        number = node_ids.ino(ino)
+        is_known = row is not None and row.ino != 0 and not node_ids.was_replaced(number)
+        return is_known and row is not None and node_ids.ino(row.ino) != number
+
+    def _home_of(self, key: str, ino: int) -> str | None:
+        """Returns the stored directory that a new entry inherits from, if it is, or is below, a re-created one."""
+        paths, objects = self._transfer.paths, self._transfer.objects
+        name = next(iter(paths.keys(ino)), None)
+        if name is None or is_hidden(key):
+            return None
+        home, is_recreated = "", False
+        for prefix in prefixes_above(name + "/" if key.endswith("/") else parent_of(name)):
+            if (directory := paths.find(prefix)) is None:
+                return None
+            is_recreated |= prefix in self._left_folders or self._has_other(prefix, directory.ino)
+            home = next((row.key for row in objects.of(directory.ino)), home)
+        if STAGING in parent_of(key):  # a switch has made these directories, from the top down
+            home = parent_of(key)
+        return home if is_recreated else None
 
     def sender(self, key: str, ino: int, send: Callable[[], str]) -> Callable[[], str]:
         """Returns *send*, which stores a version of a file under a key, with the rights of its predecessor."""
