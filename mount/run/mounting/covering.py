@@ -24,6 +24,8 @@ def require_directory(path: str, *, may_create: bool) -> None:
         raise click.UsageError(
             f"--over {path!r}: has a carriage return; save the script with Unix line endings"
         )
+    if not path:
+        raise click.UsageError("--over: the path is empty; check the variable in your script")
     cause = ""
     if may_create and not os.path.lexists(path):
         try:

@@ -120,7 +120,7 @@ def reserved(run: RunDir, patience_s: float = 0) -> Iterator[int]:
         if running_fd is None:
             raise MountBusy(
                 f"{run.name}: another `ckptfs run` on this node has the same store or name; "
-                f"start all tasks with one srun or mpirun, wait until it ends, or choose another --durable; "
+                f"start all tasks with one srun or mpirun, wait until it ends, or choose another store; "
                 f"{UNKNOWN_LAUNCHER}"
             )
         stack.callback(_unlock, running, running_fd)
