@@ -10,6 +10,7 @@ import pytest
 from fs.errors import CkptfsError
 from fs.storage.base import SPARE
 from fs.storage.manifests import manifest_key
+from mount.cli.checkpoints.run_text import headline
 from mount.node.warnings import keeper_warnings
 from replicator.writeback.manifests.store_side import SafeStore
 from tests.cluster.simulation.ledger import tree_of
@@ -82,6 +83,35 @@ def test_parts_are_of_one_save_wherever_their_upload_ends(name, pause_s):
         if call.operation in ("put", "complete"):
             run(partial(story, answered), **ALONE, rules=rules)
     assert outcomes[:2] == [True, False] and outcomes[-1]
+
+
+@pytest.mark.parametrize("words", ["step_#/w.pt 1s ema/w.pt", "gen/step_#.pt 1s disc/step_#.pt"])
+@pytest.mark.long
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="the manifest does not name the series that is due"
+)
+@pytest.mark.usefixtures("_forced_cuts")
+def test_a_save_that_lacks_another_series_is_not_called_safe(words):
+    calls, outcomes = [], []
+
+    async def story(answered, cluster):
+        job = Story(cluster, node := await cluster.add())
+        await job.play(f"{saves(words)} |")
+        cluster.store.plan.calls.clear()
+        cluster.store.plan.fail(times=-1, skip=answered)
+        await job.play(saves(words, [4], 8))
+        calls[:] = cluster.store.plan.calls
+        new = await tree_of(node)
+        is_whole = await tree_of(node := await replace_node(cluster, node)) in (job.wanted, new)
+        claim, _ = headline(await status_of(node, "run", reads=True))
+        outcomes.append((is_whole, claim.startswith("safe")))
+
+    run(partial(story, 10_000), **ALONE)
+    for answered, call in enumerate(list(calls)):
+        if call.operation in ("put", "complete"):
+            run(partial(story, answered), **ALONE)
+    assert outcomes[0] == (True, True)
+    assert (False, False) in outcomes and (False, True) not in outcomes
 
 
 LOAD = "<actor/a.pt 1:<critic/a.pt 10s"
