@@ -5,7 +5,7 @@ import os
 from tests.fs.posix.lib import write_file
 
 
-def test_o_trunc_without_write_access_keeps_the_contents(ckpt):
+def test_o_trunc_without_write_access_empties_the_file(ckpt):
     path = write_file(ckpt / "f", b"gone")
     os.close(os.open(path, os.O_RDONLY | os.O_TRUNC))
     assert path.stat().st_size == 0
