@@ -33,6 +33,18 @@ async def has_new_syncs(book: SeriesBook, names: Names, series: KeptSeries) -> b
     return bool(await keep_if(partial(_is_promised, book, names), newer))
 
 
+async def synced_beside(book: SeriesBook, names: Names, plan: Restoration, broken: str) -> str:
+    """Returns a synced file that a plan would take along in a directory without weights or the *broken* key; or ""."""
+    for entry in plan.aside:
+        if entry.key.endswith("/") and not (broken.startswith(entry.key) or is_staged(entry.key)):
+            files = await files_below(names, entry.key)
+            if not any(file.is_data for file in files):
+                # `mv` has brought results/iter_7/a.csv while last.pt was open.
+                for file in await keep_if(partial(_is_promised, book, names), files):
+                    return file.key
+    return ""
+
+
 async def sparing_synced(
     book: SeriesBook, names: Names, plan: Restoration, is_lost: Callable[[SavedFile], bool]
 ) -> Restoration | UndoRefusal:

@@ -48,7 +48,7 @@ from replicator.saves.recovery_rules.undo import Kept, UndoRefusal, outermost
 from replicator.saves.resetting import start_again
 from replicator.saves.review import Reviewer
 from replicator.saves.site import Names, Site, StoreSide
-from replicator.saves.synced import sparing_synced
+from replicator.saves.synced import sparing_synced, synced_beside
 
 log = logging.getLogger("ckptfs.keeper")
 
@@ -80,6 +80,10 @@ def _is_news(decision: Decision, endings: Collection[Ending]) -> bool:
     job = decision.job
     ended = {(ending.arena, ending.writer) for ending in endings}
     return any(one.status == NODE_LOST or one.id in ended for one in (*job.writers, *job.helpers))
+
+
+def _is_declared(decision: Decision) -> bool:
+    return decision.evidence is Evidence.DECLARED or any(one.ends for one in decision.job.saves)
 
 
 def _began_ns(save: Burst) -> int:
@@ -257,6 +261,10 @@ class Recoverer:
                 )
             if isinstance(plan, Restoration) and (edit := self._lost_edit(decision, plan)):
                 plan = UndoRefusal(edit + self._way_back(series, decision.save), is_final=True)
+            is_torn = decision.evidence is Evidence.CERTAIN and bool(decision.key)
+            if isinstance(plan, Restoration) and is_torn and not _is_declared(decision):
+                key = await synced_beside(self._book, self._names, plan, decision.key)
+                plan = UndoRefusal(f"{key} was synced", is_final=True) if key else plan
             if isinstance(plan, Restoration) and self._owes_syncs(decision):
                 plan = await sparing_synced(self._book, self._names, plan, self._reviewer.is_lost)
                 if isinstance(plan, UndoRefusal) and not plan.is_harmless:
@@ -283,7 +291,7 @@ class Recoverer:
 
     def _owes_syncs(self, decision: Decision) -> bool:
         """Returns whether a job has lost a node in an undeclared save. The record of a killed mount has its ends."""
-        if decision.evidence is Evidence.DECLARED or any(one.ends for one in decision.job.saves):
+        if _is_declared(decision):
             return False
         lost = (one for one in decision.job.writers if one.status == NODE_LOST)
         recorded = filter(None, (self._book.writers.get(one.id) for one in lost))
