@@ -20,7 +20,7 @@ RARE_SEEDS += 7027, 7042, 7371
 MENDED_SEEDS = 829, 4960, 4986, 7279, 7342, 10054
 MENDED_SEEDS += 477, 592, 622, 655, 668, 960, 980, 4635, 5638, 10003
 MENDED_SEEDS += 502, 667, 672, 726, 968, 30_027
-FAULTS = {}
+FAULTS = {30_039: "inside a switch of a cluster, a new file passes a synced one in the bare store"}
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 SEEDS |= {*MENDED_SEEDS, *range(STOPPING_SEEDS, STOPPING_SEEDS + 50)}
 SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40), *range(MOVING_SEEDS, MOVING_SEEDS + 50)}
@@ -36,7 +36,7 @@ def case(seed):
 @pytest.mark.parametrize("seed", list(map(case, sorted(SEEDS))))
 def test_synced_bytes_survive_with_any_later_change(seed):
     # A fault need not show in every order.
-    for order in range(10) if seed in (*FAULTS, *MENDED_SEEDS) else [seed]:
+    for order in (seed, *range(10)) if seed in (*FAULTS, *MENDED_SEEDS) else [seed]:
         assert not faults_among(simulate(Program(seed), Circumstances.of(seed), order=order))
 
 
