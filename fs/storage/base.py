@@ -412,6 +412,18 @@ class EarlierRights:
         return self._notes.get(key, ({}, False))
 
 
+class ForeignRights(NamedTuple):
+    """The rights of this user to a file or directory of another one.
+
+    *is_replaceable*: an upload can replace the file, and its owner can still use it afterwards.
+    """
+
+    mode: int
+    mtime_ns: int
+    is_writable: bool
+    is_replaceable: bool
+
+
 class PlainDirectory(Protocol):
     """The further methods of a store whose objects are the files of a directory.
 
@@ -448,6 +460,10 @@ class PlainDirectory(Protocol):
 
     def keep_beside(self, key: str) -> str:
         """Gives a file a hidden name in its directory, before it is replaced. Returns that name."""
+        ...
+
+    def foreign_rights(self, key: str) -> ForeignRights | None:
+        """Returns None if a file or directory ("": the top) is this user's, or does not exist."""
         ...
 
     def is_protected(self, key: str) -> bool:

@@ -35,11 +35,14 @@ from fs.fuse.session import Session, trio_for_pyfuse3
 from fs.fuse.takeover import OpenTable
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import SCHEMA_VERSION, read_version
+from fs.storage.base import as_directory
+from fs.storage.local_ids import is_real_root, knows_all_ids
 from fs.syscalls import exit_with_parent
 from fs.threads import run_in_thread
 from fs.writers.recording import RecordingVfs
 from mount.config.settings import Settings
 from mount.control.server import ControlServer
+from mount.daemon.guarded_vfs import GuardedVfs
 from mount.daemon.last_drain import LastDrain
 from mount.daemon.store_rights import StoreRights
 from mount.monitoring import log_format
@@ -293,6 +296,9 @@ def main() -> None:
         recording = RecordingVfs(
             node.vfs, open_file, core.paths, core.own_files.entries, core.kernel.writer_of
         )
+        directory = None if node.store is None else as_directory(node.store)
+        if directory is not None and not (knows_all_ids() or is_real_root()):
+            recording = GuardedVfs(node.vfs, open_file, core, directory)
     last_drain = LastDrain(node, table, Path(arguments["run_dir"]))
     ops = FuseOps(
         node.vfs,

@@ -3,6 +3,7 @@
 import itertools
 import os
 import socket
+import stat
 from collections.abc import Sequence
 from functools import cache, partial
 from pathlib import Path
@@ -247,6 +248,11 @@ def _require_writable(settings: Settings) -> None:
         return
     for path in (Path(top), Path(top, HIDDEN), Path(top, HIDDEN, "tmp")):
         if os.path.isdir(path) and not os.access(path, os.W_OK | os.X_OK):
+            if path != Path(top) and os.stat(top).st_mode & stat.S_ISVTX:
+                raise CkptfsError(
+                    f"{top}: another user's job has used it, and a sticky directory can be the store of only one "
+                    "user; use a directory of your own inside it"
+                )
             is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
             cause = "its filesystem is read-only" if is_read_only else "you may not write there"
             raise CkptfsError(

@@ -30,7 +30,7 @@ from fs.storage.base import (
     TransferDamaged,
 )
 from fs.storage.directory import permissions
-from fs.storage.directory.acls import if_permitted
+from fs.storage.directory.acls import ACCESS_ACL, if_permitted, read_acl
 from fs.storage.directory.attributes import (
     AttributeTable,
     ObjectAttributes,
@@ -50,6 +50,7 @@ from fs.storage.directory.tree import (
     descriptor,
     is_hidden,
     is_record,
+    path_of,
     sync_parent,
 )
 from fs.storage.local_ids import is_real_root, local_gid
@@ -186,7 +187,10 @@ class AtomicFiles:
                 return False  # another user has replaced it
             if original or self._attributes.earlier.get(key)[1]:
                 copy_user_xattrs(old, fd)
-            permissions.set_like_old(fd, old, wanted, known, is_copy=original is not None)
+            # in the bare directory, the job would have written into a colleague's file
+            is_shared = not is_real_root() and os.access(path_of(old)[:-1], os.W_OK)
+            is_copy = original is not None or (self._attributes.earlier.get(key)[1] and is_shared)
+            permissions.set_like_old(fd, old, wanted, known, is_copy=is_copy)
             return True
 
     def _open_predecessor(self, wanted: EarlierObject, stack: contextlib.ExitStack) -> int | None:
@@ -337,8 +341,9 @@ class AtomicFiles:
         excluded = ALL_READERS & ~self._tree.readers(source)
         status = os.stat(folder)
         mode = stat.S_IMODE(status.st_mode)
-        if excluded and local_gid(status.st_gid) != status.st_gid:
-            excluded = ALL_READERS  # in a container, all other groups look the same
+        # in a container, all other groups look the same; with an ACL, the group's bits admit further users
+        if excluded and (local_gid(status.st_gid) != status.st_gid or read_acl(folder, ACCESS_ACL)):
+            excluded = ALL_READERS
         if mode & excluded:
             os.chmod(folder, mode & ~(excluded | excluded >> 1 | excluded >> 2))
 
@@ -349,7 +354,7 @@ class AtomicFiles:
             if key == OWNER_KEY:
                 path = stack.enter_context(self._tree.hidden("")) + b"lock"
                 with contextlib.suppress(FileExistsError), descriptor(path, NEW_FILE) as fd:
-                    self._tree.share(fd, os.stat(os.path.dirname(path)).st_mode & 0o666)
+                    self._tree.admit_writers(fd, os.stat(os.path.dirname(path)).st_mode & 0o666)
                 fd = stack.enter_context(descriptor(path, os.O_WRONLY))
                 end_s = time.monotonic() + LOCK_WAIT_S
                 while not _try_lock(fd):

@@ -12,14 +12,16 @@ import threading
 
 from msgspec.structs import replace
 
-from fs.storage.base import ObjectInfo
+from fs.storage.base import OWNER_KEY, ForeignRights, ObjectInfo
 from fs.storage.directory.appending import has_checksums
 from fs.storage.directory.attributes import (
     AttributeTable,
     object_info,
     version_of,
 )
-from fs.storage.directory.permissions import shown_mode
+from fs.storage.directory.colleagues import may_write
+from fs.storage.directory.permissions import mode_for_any_group, shown_mode
+from fs.storage.directory.succession import can_pass_on
 from fs.storage.directory.tree import MISSING, Tree, descriptor, is_hidden
 from fs.storage.local_ids import OVERFLOW_ID, is_real_root, serves_others
 from fs.storage.object_metadata import PREFIX, parse_metadata
@@ -86,6 +88,30 @@ class OutsideChanges:
             except OSError:
                 os.rename(path, os.path.join(folder, kept))
             return kept.decode(errors="replace")
+
+    def foreign_rights(self, key: str) -> ForeignRights | None:
+        """Implements fs.storage.base.PlainDirectory."""
+        with contextlib.suppress(*MISSING), self._tree.entry(key) as path:
+            if self._is_own(status := os.lstat(path)):
+                return None
+            is_writable, is_replaceable = may_write(path, status.st_mode), False
+            if is_writable and stat.S_ISREG(status.st_mode):
+                home = os.stat(folder := os.path.dirname(path) + b"/")
+                is_sticky = home.st_mode & stat.S_ISVTX and not self._is_own(home)
+                with descriptor(path, os.O_WRONLY) as fd:
+                    is_public = mode_for_any_group(fd, status.st_mode) & 0o006 == 0o006
+                    is_replaceable = is_public or can_pass_on(fd)
+                is_replaceable &= may_write(folder, home.st_mode) and not is_sticky
+            return ForeignRights(status.st_mode, status.st_mtime_ns, is_writable, is_replaceable)
+        return None
+
+    def _is_own(self, status: os.stat_result) -> bool:
+        """Also compares with the claim of this mount, because NFS may give its files another owner."""
+        if status.st_uid == os.geteuid():
+            return True
+        with contextlib.suppress(*MISSING), self._tree.entry(OWNER_KEY) as path:
+            return status.st_uid == os.lstat(path).st_uid
+        return False
 
     def is_withheld(self, key: str, flags: int) -> bool:
         """Returns whether another user's entry cannot be opened. Not every filesystem answers access(2) truly."""

@@ -23,6 +23,7 @@ from fs.storage.base import (
     SPARE,
     Body,
     BodyReader,
+    ForeignRights,
     Lender,
     Limits,
     Meta,
@@ -110,6 +111,7 @@ class DirectoryStore:
         """Raises StoreError unless the directory can be listed. Removes old temporary files of crashed processes."""
         with self._errors("opening", ""):
             os.scandir(self._root).close()
+            self._tree.follow_root()
             self._directories.sweep()
 
     def owners_above(self) -> dict[str, tuple[bytes, int]]:
@@ -338,6 +340,10 @@ class DirectoryStore:
     def keep_beside(self, key: str) -> str:
         with self._errors("keeping a copy of", key):
             return self._outside.keep_beside(key)
+
+    def foreign_rights(self, key: str) -> ForeignRights | None:
+        with self._errors("reading", key):
+            return self._outside.foreign_rights(key)
 
     def is_protected(self, key: str) -> bool:
         with self._errors("reading", key):

@@ -17,7 +17,8 @@ import struct
 from collections.abc import Callable, Iterator
 
 from fs.storage.directory.acls import copy_acls, has_unknown_ids, have_same_acl, if_permitted
-from fs.storage.local_ids import forget_namespace, is_ambiguous_gid, knows_all_ids
+from fs.storage.directory.colleagues import admit_former_users
+from fs.storage.local_ids import forget_namespace, is_ambiguous_gid, is_real_root, knows_all_ids
 
 _PEER = struct.Struct("iII")  # struct ucred of unix(7): pid, uid, gid
 _FROM_OWNER, _FROM_ANYBODY, _COMPARE = b"0", b"1", b"2"
@@ -26,6 +27,11 @@ _FROM_OWNER, _FROM_ANYBODY, _COMPARE = b"0", b"1", b"2"
 def have_same_rights(one: int, other: int) -> bool:
     """Returns whether two files are known to have the same group and ACL."""
     return _pass_on(one, other, _COMPARE)
+
+
+def can_pass_on(source: int) -> bool:
+    """Returns whether this process, or one outside, can name the owner and the group of a file."""
+    return knows_all_ids() or bool(_ask_outside(source, source, _COMPARE))
 
 
 def pass_on(source: int, target: int, *, from_anybody: bool) -> bool:
@@ -39,13 +45,17 @@ def pass_on(source: int, target: int, *, from_anybody: bool) -> bool:
 def _pass_on(source: int, target: int, how: bytes) -> bool:
     old, new = os.fstat(source), os.fstat(target)
     is_ambiguous = is_ambiguous_gid(old.st_gid) or has_unknown_ids(source)
-    if is_ambiguous and (answer := _ask_outside(source, target, how)):
+    changes_owner = how == _FROM_ANYBODY and old.st_uid != new.st_uid and not is_real_root()
+    is_unnamed = changes_owner and not knows_all_ids()
+    if (is_ambiguous or is_unnamed) and (answer := _ask_outside(source, target, how)):
         return answer == b"1"
     if how == _FROM_ANYBODY or (how == _FROM_OWNER and old.st_uid == new.st_uid):
         if old.st_gid != new.st_gid and not is_ambiguous_gid(old.st_gid):
             with if_permitted():
                 os.fchown(target, -1, old.st_gid)
         copy_acls(source, target)
+        if changes_owner and not is_unnamed and admit_former_users(source, target):
+            return True
     is_same = old.st_gid == os.fstat(target).st_gid and have_same_acl(source, target)
     return is_same and not is_ambiguous
 

@@ -28,6 +28,7 @@ from fs.storage.base import (
 from fs.storage.directory.acls import ACCESS_ACL, if_permitted, least_mode, read_acl
 from fs.storage.directory.permissions import set_mode
 from fs.storage.directory.share_check import require_share
+from fs.storage.directory.succession import pass_on
 from fs.storage.local_ids import is_real_root
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import (
@@ -40,6 +41,12 @@ from fs.storage.object_metadata import (
 
 PATH_MAX_BYTES = 4095
 HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PIECE_TABLES, PROBES
+# not the spare copies, which are only as open as the directories of their originals
+_SHARED_FOLDERS = (
+    *(b"manifests/" + name for name in (b"intents", b"series", b"unfinished")),
+    *(b"manifests", b"meta", b"pieces", b"probes", b"tmp", b"uploads", b"."),
+)
+_OTHER_WRITERS = stat.S_IWGRP | stat.S_IWOTH
 MISSING = FileNotFoundError, NotADirectoryError
 NO_SYMLINK = errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.ENAMETOOLONG
 # These errors last until a person corrects them. Others are temporary: full disk, I/O error, stale handle, timeout.
@@ -140,11 +147,38 @@ class Tree:
         """Creates a directory of the hidden folder."""
         os.mkdir(path, 0o700)
         if not is_real_root():
-            top = os.stat(self.root).st_mode
             with descriptor(path, os.O_DIRECTORY) as fd:
-                if not read_acl(fd, ACCESS_ACL):
-                    top = least_mode(self.root, top)
-                self.share(fd, top & (0o2755 if top & stat.S_ISVTX else 0o2775))
+                self._open_like_root(fd)
+
+    def _open_like_root(self, fd: int) -> None:
+        top = os.stat(self.root).st_mode
+        if not read_acl(fd, ACCESS_ACL):
+            top = least_mode(self.root, top)
+        self.admit_writers(fd, top & (0o2755 if top & stat.S_ISVTX else 0o2777))
+
+    def admit_writers(self, fd: int, mode: int) -> None:
+        """Opens a hidden entry to all who may replace it, as they may write in the root directory. Else: `share`."""
+        with descriptor(self.root + b"/.", os.O_DIRECTORY) as root:
+            top, own = os.fstat(root), os.fstat(fd)
+            if _is_shared(top) and not is_real_root() and pass_on(root, fd, from_anybody=True):
+                set_mode(fd, top.st_mode & (0o2777 if stat.S_ISDIR(own.st_mode) else 0o666))
+            else:
+                self.share(fd, mode)
+
+    def follow_root(self) -> None:
+        """Opens this user's hidden folder, if the root directory has got other writers since its creation."""
+        with contextlib.suppress(*MISSING, PermissionError), self.directory(f"{HIDDEN}/") as path:
+            top, own = os.stat(self.root), os.stat(path)
+            is_closed = own.st_uid == os.geteuid() and not own.st_mode & _OTHER_WRITERS
+            if is_real_root() or not (is_closed and _is_shared(top)):
+                return
+            if not {b"lock", b"owner", b"tmp"} <= set(os.listdir(path)):
+                return  # a colleague may have given its name to a private directory
+            with descriptor(path + b"lock") as fd:
+                self.admit_writers(fd, own.st_mode & 0o666)
+            for name in _SHARED_FOLDERS:
+                with contextlib.suppress(*MISSING), descriptor(path + name, os.O_DIRECTORY) as fd:
+                    self._open_like_root(fd)
 
     def share(self, fd: int, mode: int) -> None:
         """Sets the mode of a hidden file. Its bits for the group are meant for the group of the root directory."""
@@ -168,6 +202,11 @@ class Tree:
         for mode, group in modes:
             bits &= readers_of(mode, has_group=group == gid)
         return bits
+
+
+def _is_shared(top: os.stat_result) -> bool:
+    """In a sticky directory, the records of one user must be safe from the others."""
+    return bool(top.st_mode & _OTHER_WRITERS) and not top.st_mode & stat.S_ISVTX
 
 
 def _enter(parent_fd: int, key: str, make: Make | None) -> int:

@@ -188,11 +188,11 @@ def test_job_destroys_nothing_that_a_colleague_protects(base):
     theirs = """mkdir eval; for name in eval/score result replaced shared; do echo theirs > $name; done
         chmod g+w shared; umask 077; mkdir closed; touch closed/f secret"""
     site.run(store, theirs, COLLEAGUE)
-    script = """ls -l > /dev/null; cat secret closed/f 2>&1 | grep -c denied; rm -r eval
-        for name in result shared new; do echo mine > $name; done; mv new replaced"""
+    script = """ls -l > /dev/null; cat secret closed/f 2>&1 | grep -c denied; ! rm -r eval
+        ! echo mine > result; for name in shared new; do echo mine > $name; done; mv new replaced"""
     assert site.run(store, script, mountpoint=store) == "2\n"
-    look = "cat eval/score .*.conflict-* result shared replaced"
-    assert site.run(store, look).split() == ["theirs"] * 2 + ["mine"] * 3
+    look = "cat eval/score result shared replaced"
+    assert site.run(store, look).split() == ["theirs"] * 2 + ["mine"] * 2
     listing = f"""from fs.storage.directory.store import DirectoryStore
 print(*(found.key for found in DirectoryStore("{store}").list("", deep=True).objects))"""
-    assert "closed/ eval/score" in site.run(store, f"{site.python} -c '{listing}'")
+    assert "closed/ eval/ eval/score" in site.run(store, f"{site.python} -c '{listing}'")
