@@ -17,6 +17,7 @@ import trio
 from fs.checkpoints.names import ASIDE
 from fs.checkpoints.records import Restoration, Reversal, SavedFile, VersionId, replace
 from fs.errors import FsError
+from fs.metadata.bucket_listing import ClosedDirectory
 from fs.metadata.database import Index
 from fs.metadata.paths import ObjectKeys, directory_of, paths_above
 from fs.metadata.usage import FileUse, usage_of
@@ -106,7 +107,10 @@ class FileTree:
             if catalog.is_shared:
                 rows = catalog.scan(attr.ino, cookie, PAGE_ENTRIES)
             else:
-                rows = await catalog.entries(attr.ino, cookie, PAGE_ENTRIES)
+                try:
+                    rows = await catalog.entries(attr.ino, cookie, PAGE_ENTRIES)
+                except ClosedDirectory:
+                    break  # a colleague's private checkpoint, which no job here can load
             if not rows:
                 break
             cookie = rows[-1].cookie

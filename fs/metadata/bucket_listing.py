@@ -57,6 +57,10 @@ MAX_ABSENT = 1 << 16
 Call = Callable[[], Awaitable[None]]
 
 
+class ClosedDirectory(AccessDenied):
+    """A directory store works, but this user may not list one of its directories."""
+
+
 async def lists_top(store: ObjectStore) -> bool:
     """Returns whether a store works, so that an error concerns only the key of its request."""
     try:
@@ -172,7 +176,13 @@ class BucketListing:
             self._state.mark_listed(ino)
             return
         token, _ = self._progress.get(ino, (None, []))
-        await self._store_page(ino, prefix, await self.list_page(prefix, token))
+        try:
+            page = await self.list_page(prefix, token)
+        except AccessDenied as error:
+            if as_directory(self._store) is not None and await lists_top(self._store):
+                raise ClosedDirectory(errno.EIO, error.strerror or "") from None
+            raise
+        await self._store_page(ino, prefix, page)
 
     async def list_page(self, prefix: str, token: str | None) -> Page:
         return await self._ask("listing", prefix, lambda: self._store.list(prefix, token=token))

@@ -122,3 +122,11 @@ def test_private_directory_named_like_the_hidden_one_stays_so(site):
     )
     site.run(store, f'{site.python} -c "{check}"')
     site.run(store, f"test ! -r {HIDDEN}/f", COLLEAGUE)
+
+
+def test_job_ends_beside_a_checkpoint_that_it_cannot_read(site):
+    store = site.shared / "store"
+    site.run(store, "mkdir -m 700 step_1; echo 1 > step_1/model.pt", COLLEAGUE, store)
+    site.run(store, "mkdir step_2; echo 2 > step_2/model.pt", mountpoint=store)
+    assert site.run(store, "cat step_2/model.pt") == "2\n"
+    assert site.run(store, "cat step_1/model.pt", COLLEAGUE) == "1\n"
