@@ -90,6 +90,8 @@ def _changes_in_step(
         return {}  # a restarted job writes the same last.pt, and an exporter follows each save
     if is_loose:
         is_earlier_job = 0 < other.ended_ns < max(job.first_end.born_ns, save.began_ns - PARTNER_NS)
+        # A notebook has saved step_20.pt, and has then started the job.
+        is_earlier_job |= all(one.began_ns < job.first_end.born_ns for one in telling)
         has_weights = any(one.is_data for one in telling)
         if is_earlier_job or not has_weights or _trials(telling) != _trials(weights):
             return {}
