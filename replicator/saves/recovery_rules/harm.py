@@ -12,7 +12,9 @@ import posixpath
 from collections import Counter
 from collections.abc import Iterable
 
+from fs.checkpoints.kinds import SMALL_BYTES
 from fs.checkpoints.learning import without_part
+from fs.checkpoints.names import is_staged
 from fs.checkpoints.save import Evidence
 from fs.checkpoints.vocabulary import is_result
 from fs.writers.bursts import Burst, under_final_names
@@ -71,6 +73,10 @@ def _end_of_finished_save(
     saved = undone.union(*(save.writes for save in decision.job.saves))
     files = [file for file in files if file in saved]
     weights = [file for file in files if file.role in decision.save.large_roles]
+    # Under its temporary name, half of a/model.pt is in no save.
+    writes = (write for writer in decision.job.writers for write in writer.writes)
+    large = (one for one in writes if one.size > SMALL_BYTES and not one.is_by_product)
+    staged = [one for one in large if one.kind is Kind.FILE and is_staged(one.key)]
     for end in _rewritten_ends(decision, files, undone):
         *earlier, previous = (
             one for one in files if one.key == end.key and one.began_ns < end.began_ns
@@ -85,6 +91,9 @@ def _end_of_finished_save(
         if any(one.is_open or (is_torn and one.key == decision.key) for one in (*new, end)):
             continue
         later = [one for one in weights if one.began_ns > end.began_ns]
+        later += (
+            one for one in staged if one.writer == end.writer and one.began_ns >= end.ended_ns
+        )
         is_best = decision.job.is_best(decision.key) and end not in new
         if not later and is_best:
             return end

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_data, is_named_like_state
+from fs.checkpoints.names import has_temporary
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.vocabulary import any_word, is_named_like_marker, is_tracker
 from fs.writers.bursts import Burst, under_final_names
@@ -58,6 +59,7 @@ class Moment:
             if not self.undone:
                 raise NoMoment("its changes may belong to the save before")
             self._add_later_changes()
+            self._refuse_deleted_successor()
             self._refuse_removal()
             self._refuse_exports()
             if decision.save.is_committed is None and not decision.is_loss:
@@ -232,19 +234,43 @@ class Moment:
                 self.needed.setdefault(write.key, write)
         self.undone.sort(key=lambda write: write.began_ns)
 
+    def _refuse_deleted_successor(self) -> None:
+        """Keeps the model.pt before from returning, if the job has written the next one and has then deleted it."""
+        newest = {one.role: one for one in filter(self._is_weights, self.undone)}
+        for write in (one for one in self.undone if one.kind is Kind.DELETE):
+            last = newest.get(write.role)
+            if last and last.key == write.key and last.began_ns < write.began_ns:
+                raise NoMoment(f"the job has deleted its newest {write.key}")
+
     def _refuse_removal(self) -> None:
-        """Keeps files deleted if nothing has followed, unless the save before has begun with the same deletions."""
+        """Keeps files deleted if no save has followed.
+
+        If nothing at all has followed, they return where the save before has begun with the same deletions.
+        """
         undone, job = set(self.undone), self._job
         writes, at_ns = (one for writer in job.writers for one in writer.writes), self.at_ns
-        if any(one.kind is not Kind.DELETE and one.began_ns >= at_ns for one in writes):
+        later = [one for one in writes if one.kind is not Kind.DELETE and one.began_ns >= at_ns]
+        if not all(map(self._is_outside_saves, later)):
             return
         before = (one for save in job.saves for one in save.own if one not in undone)
         usual = {one.role for one in before if one.kind is Kind.DELETE}
         for write in self.undone:
             # A job that deletes step_3/ first also deletes epoch_4/ first.
             is_usual = write.role in usual or (usual and self._group_of(write.key))
-            if write.kind is Kind.DELETE and not (is_usual or self._decision.deletes_first):
+            may_return = not later and (is_usual or self._decision.deletes_first)
+            if write.kind is Kind.DELETE and not may_return:
                 raise NoMoment(f"{write.key} was deleted, and no save has followed")
+
+    def _is_outside_saves(self, write: Write) -> bool:
+        """Returns True for result_0.json, if no save has had such a file. A log can come at any time."""
+        if write.kind is not Kind.FILE or write in self.undone or kind_of(write.key) is LOG:
+            return False
+        if has_temporary(write.key) or self._group_of(write.key) or self._is_state(write):
+            return False
+        saved = (one for save in self._job.saves for one in save.own)
+        return write.role not in {
+            role_in_job(key) for one in saved for key in (one.key, one.source)
+        }
 
     def _refuse_exports(self) -> None:
         """Keeps a finished final.pt from going back with a save that it lies in."""
@@ -315,6 +341,11 @@ class Moment:
         times_ns = (self._deleted_ns(one, one.mtime_ns, self.undone) for one in returning)
         at_ns = min([self.at_ns, *filter(None, times_ns)])
         if self._is_alone:
+            # A torn preds.npz brings back no deleted save, since the files of the next one stay.
+            for write in self.changes:
+                is_back = write.key not in now and any(one.key == write.key for one in returning)
+                if is_back and write.is_data and not self._is_by_product(write):
+                    raise NoMoment(f"{write.key} would return beside later files")
             return
         counts = Counter(one.role for one in self.changes if one.kind is Kind.FILE)
         for write in filter(stays, self._since(at_ns)):
