@@ -111,6 +111,14 @@ MENDED = {
     "the open result of a trial counts as the start of a save": ("trials", 721, 21),
     "a slot goes back with the temporary file of the next": ("uneven", 602, 55),
 }
+# Kills whose recovery still does harm.
+KNOWN_FAULTS = (
+    ("outputs", 2047, 18),
+    ("outputs", 2047, 36),
+    ("resized", 2083, 135),
+    ("resized", 2098, 79),
+    ("rewritten", 2080, 58),
+)
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
 # The faults among the kills of these seeds. The aim is none, so the counts may only fall.
@@ -181,6 +189,13 @@ def test_a_known_fault_has_ended(name):
 )
 def test_the_only_committed_save_returns_if_its_job_dies_after_deleting_it():
     assert not KilledJob("even", 1807).faults(22)
+
+
+@pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
+@pytest.mark.parametrize(("kind", "seed", "done"), KNOWN_FAULTS)
+def test_a_rare_kill_does_no_harm(kind, seed, done):
+    job = (KilledWorkload if kind in WORKLOADS else KilledJob)(kind, seed)
+    assert set(job.faults(done)) <= {NO_RESUME}
 
 
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():
