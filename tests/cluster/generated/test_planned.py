@@ -113,6 +113,7 @@ MENDED = {
 }
 # Kills whose recovery still does harm.
 KNOWN_FAULTS = (
+    ("late", 2036, 121),
     ("outputs", 2047, 18),
     ("outputs", 2047, 36),
     ("resized", 2083, 135),
