@@ -6,6 +6,7 @@ The times are those of Amazon's performance guidelines, and of the documentation
 import contextlib
 import ctypes
 import math
+import multiprocessing
 import signal
 import socket
 import socketserver
@@ -167,7 +168,7 @@ _BucketProcess.register("SlowBucket", SlowBucket)
 @contextlib.contextmanager
 def start_bucket() -> Iterator[SlowBucket]:
     """Runs the bucket in its own process, so that the caller has no threads when it forks. Yields a proxy."""
-    process = _BucketProcess()
+    process = _BucketProcess(ctx=multiprocessing.get_context("fork"))
     process.start(ctypes.CDLL(None).prctl, (PR_SET_PDEATHSIG, signal.SIGKILL))
     with process:
         yield process.SlowBucket()
