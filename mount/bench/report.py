@@ -1,19 +1,16 @@
-"""The report of a benchmark: samples, medians and the table that shows them."""
+"""The report of a benchmark: its samples, and the machine."""
 
+import contextlib
+import os
+import platform
 import statistics
-from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import msgspec
-from rich.table import Table
 
-MOUNT, ARENA, SHM = "mount", "arena", "/dev/shm"
+from mount.system import memory
 
-WRITE_1M, READ_1M = "write 1 MiB", "read 1 MiB"
-TORCH_SAVE, TORCH_LOAD = "torch.save", "torch.load"
-CYCLE = "create+write 4 KiB+close+rename+stat+unlink"
-LS_COLD, LS_AGAIN = "ls -l, nothing cached", "ls -l again"
-
-Progress = Callable[[str], None]  # gets the name of each step as it starts
+MOUNT = "mount"
 
 
 class Row(msgspec.Struct):
@@ -38,34 +35,18 @@ class BenchReport(msgspec.Struct):
     rows: list[Row]
     notes: list[str]
 
-    def tables(self) -> list[Table]:
-        """Returns the tables to print."""
-        return [measures_table(self.rows)]
 
-
-def _number(value: float | None) -> str:
-    if value is None:
-        return ""
-    return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def measures_table(rows: Sequence[Row]) -> Table:
-    """Makes a table of the medians by target, and of the mount's ratio to each."""
-    labels = list(dict.fromkeys(label for row in rows for label in row.samples))
-    others = [label for label in labels if label != MOUNT]
-    table = Table("median of", "unit", title="measures", box=None, pad_edge=False)
-    for label in labels:
-        table.add_column(label, justify="right")
-    if MOUNT in labels:
-        for label in others:
-            table.add_column(f"mount / {label}", justify="right")
-    for row in rows:
-        values = {label: row.median(label) for label in labels}
-        ours = values.get(MOUNT)
-        ratios = [
-            f"{ours / other:.2f}" if ours is not None and (other := values[label]) else ""
-            for label in others
-        ]
-        cells = [_number(values[label]) for label in labels]
-        table.add_row(row.name, row.unit, *cells, *(ratios if MOUNT in labels else []))
-    return table
+def describe_machine() -> dict[str, str]:
+    """Returns kernel, processors, memory and Python version."""
+    model = ""
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                model = line.partition(":")[2].strip()
+                break
+    return {
+        "kernel": platform.release(),
+        "cpus": f"{len(os.sched_getaffinity(0))} x {model or platform.machine()}",
+        "memory": f"{memory.memory_limit_bytes() / (1 << 30):.1f} GiB",
+        "python": platform.python_version(),
+    }

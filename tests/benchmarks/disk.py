@@ -16,15 +16,14 @@ from types import SimpleNamespace
 
 import click
 
-from mount.bench.mounts.measure import run_and_print
-from mount.bench.report import BenchReport, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import BenchReport, Row, describe_machine
 from mount.cli.cluster import make_node
 from mount.console.output import json_option
 from mount.system import isolated
 from tests.benchmarks.race.job import Job
 from tests.benchmarks.race.lab import Lab
 from tests.benchmarks.race.systems import Juicefs, System
+from tests.benchmarks.rows import run_and_print
 from tests.benchmarks.serial import touch_huge_pages
 from tests.support import harness
 from tests.support.local_disk import cached_pages

@@ -3,13 +3,12 @@
 import re
 import statistics
 
-from mount.bench.mounts import two_nodes
 from mount.bench.report import MOUNT
 from tests.benchmarks.job_costs import sites
 from tests.benchmarks.like_amazon import cases
 
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-LABELS = {MOUNT: "ckptfs", two_nodes.TLS: "ckptfs with TLS", two_nodes.COPY: "plain copy"}
+LABELS = {MOUNT: "ckptfs"}
 _NO_CPU = "(?!CPU time)"
 PAGES = "docs/benchmarks.md", "docs/internals/measurements.md"
 # the parts that these pages show, each with a pattern for the start of its rows
@@ -21,7 +20,7 @@ SHOWN = {
     "small_calls": "",
     "zarr": "training waits|until durable",
 }
-HIDDEN_COLUMNS = "arena", "pyfuse3", "0.4.0", "0.6.0", "ratio", "no huge pages"
+HIDDEN_COLUMNS = "arena", "0.4.0", "0.6.0", "ratio", "no huge pages"
 HEADLINE = """\
 ![Bars of a job's waits, without and with ckptfs. docs/benchmarks.md has them as a table.](docs/job_costs.png)
 

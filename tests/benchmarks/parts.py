@@ -14,11 +14,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from mount.bench.report import Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import Row, describe_machine
 from tests.support import harness
-from tests.support.services.etcd import EtcdCluster
-from tests.support.services.rgw import Rgw
 
 CLEAN_UP_S = 20
 CHART = "stall.png"
@@ -46,19 +43,6 @@ def a_mount(lane, stack):
     return {"/ckpt": mount.path}, mount.env
 
 
-def a_store(stack):
-    rgw = stack.enter_context(contextlib.closing(Rgw.start(harness.session_base() / "rgw")))
-    return {
-        "s3://BUCKET": f"s3://{rgw.new_bucket()}",
-        "URL": rgw.endpoint_url,
-    }, rgw.credentials_env()
-
-
-def an_etcd(stack):
-    etcd = stack.enter_context(contextlib.closing(EtcdCluster(harness.session_base() / "etcd")))
-    return {"etcd://HOST": etcd.url}, {}
-
-
 class Part(NamedTuple):
     """*tiny*: options that override the sizes in *command*. *limit_s*: so that one that hangs leaves time."""
 
@@ -68,7 +52,6 @@ class Part(NamedTuple):
     limit_s: int = 200
 
 
-_TINY = "--size-mib 8 --rounds 1"
 _RACE, _TINY_RACE = "python -m tests.benchmarks.race", "--mib 8 --files 9 --rounds 1"
 _RANKS = f"{_RACE} --workload ranks --mib 672"
 _KILL = f"{_RACE} --workload kill --mib 256 --files 300"
@@ -105,23 +88,6 @@ PARTS = {
         "--size-mib 16 --saves 3 --every 1",
         partial(a_mount, "passthrough"),
     ),
-    "passthrough": Part(
-        "ckptfs bench /ckpt --size-mib 256 --rounds 5 --entries 10000 --baseline --restarts 10 --memory-files 20000",
-        f"{_TINY} --entries 50 --operations 20 --restarts 1 --memory-files 100",
-        partial(a_mount, "passthrough"),
-    ),
-    "plain": Part(
-        "ckptfs bench /ckpt --size-mib 256 --rounds 5 --entries 1000",
-        f"{_TINY} --entries 50 --operations 20",
-        partial(a_mount, "plain"),
-    ),
-    "store": Part(
-        "ckptfs bench --durable s3://BUCKET --s3-endpoint URL --size-mib 256 --rounds 5"
-        " --large-mib 1024 --undurable-files 10000",
-        f"{_TINY} --large-mib 16 --undurable-files 20",
-        a_store,
-    ),
-    "cluster": Part("ckptfs bench --cluster etcd://HOST --size-mib 512 --rounds 5", _TINY, an_etcd),
     "event_loop": Part(
         "python -m tests.benchmarks.event_loop --files 50000", "--files 200 --seconds 1"
     ),
@@ -160,14 +126,13 @@ PARTS = {
 def measure(part, directory, deadline_s, *, tiny):
     """Runs one part. A chart goes to *directory*. Raises SubprocessError."""
     command = f"{part.command} {part.tiny}" if tiny else part.command
-    program, *words = shlex.split(command)
-    start = [sys.executable, *(["-m", "mount.cli.main"] if program == "ckptfs" else [])]
+    _, *words = shlex.split(command)
     with contextlib.ExitStack() as stack:
         values, env = part.start(stack)
         values[CHART] = directory / CHART
         env = os.environ | {"CKPTFS_RUN_DIR": str(harness.session_base() / "run")} | env
         output = _run(
-            [*start, *(values.get(word, word) for word in words), "--json"], env, deadline_s
+            [sys.executable, *(values.get(word, word) for word in words), "--json"], env, deadline_s
         )
     result = msgspec.json.decode(output, type=Result)
     return Result(

@@ -22,11 +22,10 @@ from pathlib import Path
 
 import click
 
-from mount.bench.mounts.measure import run_and_print
-from mount.bench.report import BenchReport, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import BenchReport, Row, describe_machine
 from mount.console.output import json_option
 from tests.benchmarks.race.lab import Lab, enter_own_network, limit_ports
+from tests.benchmarks.rows import run_and_print
 from tests.support import harness
 from tests.support.services.rgw import free_ports
 from tests.support.waiting import wait_until

@@ -11,14 +11,13 @@ from collections import defaultdict
 
 import click
 
-from mount.bench.mounts.measure import run_and_print
-from mount.bench.report import BenchReport, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import BenchReport, Row, describe_machine
 from mount.console.output import json_option
 from tests.benchmarks.race import cpu, measures
 from tests.benchmarks.race.job import PIPES, Trainer
 from tests.benchmarks.race.lab import Lab
 from tests.benchmarks.race.systems import SYSTEMS
+from tests.benchmarks.rows import run_and_print
 from tests.support import harness
 from tests.support.waiting import wait_until
 

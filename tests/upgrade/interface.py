@@ -52,10 +52,14 @@ DROPPED_KEYS = {
         ".durable.writer",  # publishing_node
     ],
 }
+# `ckptfs bench` keeps only these flags. The changelog has the step for the others.
+BENCH_FLAGS = "--size-mib", "--rounds", "--seed", "--json", "--help", "-h"
 
 
 def is_dropped(line: str) -> bool:
-    """Returns whether a line of `list_interface` names one of DROPPED_KEYS, or a key in the items of one."""
+    """Returns whether a line of `list_interface` names a removed flag, one of DROPPED_KEYS, or a key in its items."""
+    if line.startswith("flag bench "):
+        return line.split()[-1] not in BENCH_FLAGS
     match = re.fullmatch(r"\w+: (\w+) .* prints (\S+)", line)
     return match is not None and match[2].partition("[]")[0] in DROPPED_KEYS.get(match[1], [])
 

@@ -7,6 +7,7 @@ checkpoint within the measured time. Each is uploaded before the next begins.
 """
 
 import contextlib
+import mmap
 import os
 import random
 import statistics
@@ -18,7 +19,6 @@ from pathlib import Path
 
 import torch
 
-from mount.bench.mounts.file_io import touch_memory
 from tests.support.services.etcd import EtcdCluster
 
 SAVES, WARM_UP = 31, 2
@@ -52,7 +52,8 @@ def main(programs):
             stalls_s = [], []
             for step in range(WARM_UP + SAVES):
                 for (path, wait), times in rng.sample(list(zip(mounts, stalls_s, strict=True)), 2):
-                    touch_memory(768 << 20)
+                    # the first access to a page is slow in a virtual machine
+                    mmap.mmap(-1, 768 << 20, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
                     began_s = time.perf_counter()
                     torch.save(weights, path / name.format(step))
                     (path / f"step_{step - 1}.pt").unlink(missing_ok=True)

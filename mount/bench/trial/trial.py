@@ -17,8 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from fs.errors import CkptfsError
-from mount.bench.report import MOUNT, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import MOUNT, Row, describe_machine
 from mount.bench.trial.crew import Crew, find_place, joined
 from mount.bench.trial.job import BenchJob
 from mount.bench.trial.shard import BenchShard, drop_page_cache

@@ -11,13 +11,12 @@ from typing import TextIO
 
 import click
 
-from mount.bench.mounts.measure import run_and_print
-from mount.bench.report import BenchReport, Progress, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import BenchReport, Row, describe_machine
 from mount.console.output import json_option
 from tests.benchmarks.like_amazon import cases, stories, traffic
 from tests.benchmarks.like_amazon.cases import CASES, CONNECTOR, OURS, RATIO, SYSTEMS, Case
 from tests.benchmarks.like_amazon.site import AmazonSite
+from tests.benchmarks.rows import Progress, run_and_print
 from tests.support import harness
 
 STORIES = (

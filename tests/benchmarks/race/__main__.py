@@ -10,14 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import click
 
-from mount.bench.mounts.measure import run_and_print
-from mount.bench.report import BenchReport, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import BenchReport, Row, describe_machine
 from mount.console.output import json_option
 from tests.benchmarks.race import cpu, measures
 from tests.benchmarks.race.job import Job, touch_memory
 from tests.benchmarks.race.lab import Lab, admit_user
 from tests.benchmarks.race.systems import IN_CLUSTER, ON_ONE_NODE, SYSTEMS, UserJob
+from tests.benchmarks.rows import run_and_print
 from tests.support import harness
 
 

@@ -14,9 +14,7 @@ import click
 import xxhash
 
 from fs.threads import untouched_buffer
-from mount.bench.mounts.measure import run_and_print
-from mount.bench.report import BenchReport, Row
-from mount.bench.targets import describe_machine
+from mount.bench.report import BenchReport, Row, describe_machine
 from mount.cli.cluster import make_authority, make_node
 from mount.console.output import json_option
 from replicator.cluster.transport.records import (
@@ -26,6 +24,7 @@ from replicator.cluster.transport.records import (
     RecordCipher,
 )
 from tests.benchmarks.race.job import touch_memory
+from tests.benchmarks.rows import run_and_print
 from tests.support import harness
 
 CACHED_BYTES = 256 << 10

@@ -159,11 +159,10 @@ def test_command_typed_into_an_interactive_step_runs_alone(account, shell, tasks
 @long
 def test_mount_of_a_job_is_not_compared_with_itself(account):
     job = f"""mkdir below; ckptfs bench below || echo status $?
-        {BENCH} --rounds 1 --operations 1 --entries 1 --no-torch --dir below
+        {BENCH} --rounds 1 || echo status $?
         ckptfs bench ../mnt --size-mib 1 --rounds 1"""
     output = account.run(f"{RUN} --over . -- $JOB", job)
-    assert "leave out `ckptfs run`, or name a directory outside\nstatus 3" in output
-    assert "skipped below: it is on the mount itself" in output
+    assert output.count("leave out `ckptfs run`, or name a directory outside\nstatus 3") == 2
     assert output.count("verdict: ") == 1
 
 

@@ -1,12 +1,11 @@
 """The parts of `ckptfs bench` on a plain directory that need no mount."""
 
+import json
 import os
 import random
-import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from click.testing import CliRunner
 
 from fs.errors import CkptfsError
 from fs.storage.directory.listing import SCRATCH
@@ -17,7 +16,7 @@ from mount.bench.report import MOUNT, Row
 from mount.bench.trial import crew
 from mount.bench.trial.shard import BenchShard
 from mount.bench.trial.verdict import BARE, judge, memory_for
-from mount.cli.main import cli
+from mount.cli.main import cli, run
 
 ALONE = crew.find_place({})
 
@@ -48,12 +47,6 @@ def test_verdict(bare_s, synced_s, mount_s, room, expected, words):
     assert verdict.worth_it == expected and words in verdict.text
     assert verdict.text.startswith("not worth it here") == (expected == "no")
     assert ("--size-mib" in verdict.text) == (synced_s - mount_s < 1)
-
-
-def test_help_begins_with_the_options_for_a_directory():
-    _, own, others = re.split(r"(?m)^O.*:$", CliRunner().invoke(cli, ["bench", "--help"]).output)
-    assert re.findall(r"(?m)^  --(\S+)", own) == ["size-mib", "rounds", "seed", "json"]
-    assert "--entries" in others
 
 
 def test_tasks_of_any_distribution_make_one_whole():
@@ -136,3 +129,10 @@ def test_scratch_store_does_not_overlap_that_of_a_job(tmp_path, order):
             claim(path)
         with pytest.raises(Owned, match="overlaps"):
             claim(tmp_path / "other")
+
+
+def test_missing_directory_is_one_line_and_json(tmp_path, capsys):
+    assert run(cli, ["bench", str(tmp_path / "missing"), "--json"]) == 3
+    output = capsys.readouterr()
+    assert output.err == f"ckptfs: {json.loads(output.out)['error']}\n"
+    assert "missing: not a directory" in output.err

@@ -73,8 +73,10 @@ def test_commands_do_not_import_libraries_of_daemons(module: str) -> None:
 
 
 # options that these commands need
-EXTRA_OPTIONS = {"whatif": ("--lose", "a"), "bench": ("--no-torch",)}
-NO_MOUNT = sorted(set(ALL) - WITHOUT_JSON - {"mount", "doctor", "config check", "config reference"})
+EXTRA_OPTIONS = {"whatif": ("--lose", "a")}
+NO_MOUNT = sorted(
+    set(ALL) - WITHOUT_JSON - {"mount", "doctor", "bench", "config check", "config reference"}
+)
 
 
 @pytest.mark.parametrize("name", NO_MOUNT)

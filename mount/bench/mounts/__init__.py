@@ -1,1 +1,0 @@
-"""Benchmarks of a mount, of its store and of a cluster."""
