@@ -22,6 +22,7 @@ from click import Choice
 from fs.checkpoints.records import too_many_files
 from fs.errors import CkptfsError
 from mount.cli.checkpoints.finder import unfinished_save
+from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.unsaved import unsaved_line, unsaved_row
 from mount.console.output import (
     Duration,
@@ -44,7 +45,7 @@ from mount.console.output import (
     timeout_option,
 )
 from mount.console.progress import ProgressBar
-from mount.login.places import plain_store
+from mount.login.places import bucket_store, plain_store
 from mount.protocol.answers import (
     EvictAnswer,
     FileResult,
@@ -306,6 +307,8 @@ def verify(
     checksums only from there, and checks that every file exists that DCP's .metadata or a safetensors index names.
     --from peers does the same with the memory of other nodes. Missing, damaged and outdated files are listed.
 
+    A path in a directory store without a mount, or s3://BUCKET/PATH, is read as with --from durable.
+
     Exit status: 1 if a file is damaged, missing or could not be read; with --from also if there are no files.
 
     Example: ckptfs verify /fsx/me/run/step_100 --from durable
@@ -352,18 +355,30 @@ def _run(
         request.source if isinstance(request, VerifyRequest) else "",
     )
     verb, files, size = SUMMARY_FIELDS[command]
+    stores = {
+        path: store
+        for path in (paths if command == "verify" and source != "peers" else ())
+        if (store := bucket_store(path) or plain_store(path))
+    }
+    mounted = _with_link_targets(tuple(path for path in paths if path not in stores))
     with ProgressBar(command, quiet=quiet or as_json) as bar:
-        for path in _with_link_targets(paths):
-            run = run_dir.find_by_path(path)[0]
-            answer = ask_about(path, request, bar.on_notice)
+        for path in (*mounted, *stores):
+            answer: EvictAnswer | ProcessedFiles
+            run: run_dir.RunDir
+            if store := stores.get(path):
+                from mount.login.verify import follow, verify_store  # slow to import
+
+                run, relative, source = store, follow(store, path), "durable"
+                answer = verify_store(store, key_of(relative), bar.on_notice)
+            else:
+                run, relative = run_dir.find_by_path(path)
+                answer = ask_about(path, request, bar.on_notice)
             for each in answer.results:
                 each.path = os.fsencode(run.local_path(os.fsdecode(each.path)))
             results += answer.results
-            if source:
-                run, relative = run_dir.find_by_path(path)
-                if problem := unfinished_save(run, relative):
-                    whole = os.fsencode(run.local_path(relative))
-                    results.append(FileResult(whole, "incomplete", problem))
+            if source and (problem := unfinished_save(run, relative)):
+                whole = os.fsencode(run.local_path(relative))
+                results.append(FileResult(whole, "incomplete", problem))
             if isinstance(answer, EvictAnswer):
                 counts.update(
                     evicted=answer.evicted, evicted_bytes=answer.evicted_bytes, kept=answer.kept

@@ -1,4 +1,4 @@
-"""`ckptfs status` on a directory store without a mount, or on a directory above several.
+"""`ckptfs status` on a store without a mount, or on a directory above several.
 
 Invariant: it calls nothing safe, because a job may have saved since its last report.
 """
@@ -6,6 +6,7 @@ Invariant: it calls nothing safe, because a job may have saved since its last re
 import os
 import shlex
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,19 +29,20 @@ from mount.console.output import (
     size_text,
 )
 from mount.login.job import POLL_S, JobSight, JobWatch, has_direct_job, read_job
-from mount.login.places import NOT_ALL, plain_store, stores_below
-from mount.login.store import PlainStore
+from mount.login.places import NOT_ALL, bucket_store, plain_store, stores_below
+from mount.login.store import PlainStore, UnmountedStore
 
 NAMES_LISTED = 3
 
 
 def show_directory(path: str, *, as_json: bool) -> bool:
     """Prints the status of the runs at or below a path. Returns False if there is no store. Raises CkptfsError."""
-    own, (roots, is_complete) = plain_store(path), stores_below(path)
+    own = bucket_store(path) or plain_store(path)
+    roots, is_complete = stores_below(path)
     if own is None and not roots:
         return False
     stores = list(map(PlainStore, roots))
-    _watch_silent([*stores, own] if own else stores)
+    _watch_silent([*stores, own] if isinstance(own, PlainStore) else stores)
     runs = [(store, _examine(store, ".")) for store in stores]
     document: dict[str, Any] = {"path": path, "state": "directory"}
     if own is not None:
@@ -68,39 +70,39 @@ def _watch_silent(stores: list[PlainStore]) -> None:
         store.job = watch.job._replace(is_alive=watch.has_changed)
 
 
-def _examine(store: PlainStore, relative: str) -> RunStatus:
+def _examine(store: UnmountedStore, relative: str) -> RunStatus:
+    is_file = store.kind_at(relative) == "file"
     try:
-        if os.path.isfile(store.local_path(relative)):
-            status = file_status(store, relative)
-        else:
-            status = run_status(store, relative, has_store=True)
+        examine = file_status if is_file else partial(run_status, has_store=True)
+        status = examine(store, relative)
     except CkptfsError as error:
         return RunStatus(problems=[f"cannot examine the files: {error}"])
     if not status.exists:
         status.problems.append("no such directory or file")
     if store.intents and store.job.state != "running":
-        status.problems.append(
-            "an upload was interrupted, so files may be of two saves; the next job finishes it, or: "
-            f"ckptfs run --over {shlex.quote(str(store.root))} -- true"
-        )
+        remedy = "the next mount finishes it"
+        if isinstance(store, PlainStore):
+            command = f"ckptfs run --over {shlex.quote(str(store.root))} -- true"
+            remedy = f"the next job finishes it, or: {command}"
+        status.problems.append(f"an upload was interrupted, so files may be of two saves; {remedy}")
     return status
 
 
-def _as_json(store: PlainStore, relative: str, status: RunStatus) -> dict[str, Any]:
+def _as_json(store: UnmountedStore, relative: str, status: RunStatus) -> dict[str, Any]:
     return {
-        "store": str(store.root),
+        "store": store.mountpoint(),
         "job": store.job.as_json(key_of(relative)),
         "run": {"in_store": msgspec.to_builtins(status.in_store), "problems": status.problems},
     }
 
 
-def _print_run(path: str, store: PlainStore, key: str, status: RunStatus) -> None:
+def _print_run(path: str, store: UnmountedStore, key: str, status: RunStatus) -> None:
     job, stored = store.job, "no complete save"
     if save := status.in_store:
         stored = f"{save.title}, {age_text(save.saved_ns)} ago, {size_text(status.size_bytes)}"
     is_bare = job.state == "unknown" and store.was_never_mounted()
     text = "no job has had a mount here" if is_bare else job.describe()
-    if has_direct_job(store.root):
+    if isinstance(store, PlainStore) and has_direct_job(store.root):
         text = (
             f"{text}; " * (job.state not in ("ended", "unknown"))
             + "a job is running without a mount"

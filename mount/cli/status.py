@@ -39,6 +39,7 @@ from mount.console.output import (
     trouble_text,
     wrapped,
 )
+from mount.login.places import is_url
 from mount.protocol import client
 from mount.protocol.calls import ask_worker
 from mount.protocol.requests import StatusRequest, TopRequest
@@ -83,8 +84,9 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     safe only if each file below it is.
 
     For a file: how safe it is. For a mountpoint: that mount. Without PATH: all mounts. For a directory store without a
-    mount: its newest save, and the last heartbeat of its job. For a directory above such stores: one line for each.
-    In a cluster, FILES counts the files that this node has seen so far, so it differs between nodes.
+    mount, or s3://BUCKET/PATH: its newest save, and the last heartbeat of its job. For a directory above such
+    directory stores: one line for each. In a cluster, FILES counts the files that this node has seen so far, so it
+    differs between nodes.
 
     Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
     `ckptfs wait`.
@@ -139,6 +141,8 @@ def find_run(path: str) -> tuple[run_dir.RunDir, str]:
 
 def _find_run_or_mount(path: str) -> tuple[run_dir.RunDir, str]:
     """Like `find_run`, but returns only the mount if that does not look up the path, as in an outage."""
+    if is_url(path):
+        raise run_dir.NoSuchMount(f"{path}: not on a ckptfs mount")
 
     def look() -> None:
         with contextlib.suppress(CkptfsError, OSError):  # the second attempt reports it

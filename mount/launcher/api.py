@@ -22,6 +22,7 @@ from typing import Any, Literal
 
 from . import PACKAGES
 
+_BUCKET = "s3://"
 _MAX_SIGNALS = 5  # that may end the command of one call
 # A process that another thread forks while a command starts, such as a worker of a DataLoader, would keep the pipes to
 # the command open, and the call would never return.
@@ -105,6 +106,7 @@ def latest(
 ) -> CheckpointInfo | None:
     """Returns the newest complete checkpoint in *directory*; None if nothing there can be a save.
 
+    *directory* may also be s3://BUCKET/PATH.
     *tier*: skip checkpoints that are less safe. Waits for a recovery, as `ckptfs latest` does.
     Raises CannotTell, NotMounted; Error, also if a file that it cannot judge may be the newest save.
     """
@@ -211,7 +213,11 @@ def _ask(
             continue
         if "error" not in answer:
             return answer
-        if answer["exit_status"] == 1 and (missing or any(map(_is_missing, paths))):
+        is_missing = missing or any(map(_is_missing, paths))
+        is_missing = is_missing or answer["error"].endswith(
+            (": no such directory", ": no such file")
+        )
+        if answer["exit_status"] == 1 and is_missing:
             raise NotFound(answer["error"])
         raise _ERRORS.get(answer["exit_status"], Error)(answer["error"])
     raise Error(
@@ -224,14 +230,17 @@ def _absolute_paths(given: str | os.PathLike[str]) -> list[str]:
     if "" in paths:
         raise ValueError("the path is empty")
     # abspath would remove "symlink/.."
-    return [path if os.path.isabs(path) else os.path.join(os.getcwd(), path) for path in paths]
+    return [
+        path if path.startswith(("/", _BUCKET)) else os.path.join(os.getcwd(), path)
+        for path in paths
+    ]
 
 
 def _is_missing(path: str) -> bool:
     try:
         os.stat(path)
     except OSError as error:
-        return isinstance(error, FileNotFoundError)
+        return isinstance(error, FileNotFoundError) and not path.startswith(_BUCKET)
     return False
 
 

@@ -1,4 +1,4 @@
-"""Finds the directory stores above and below a path. Commands on a mount import no other module of this package."""
+"""Finds the stores above and below a path. Commands on a mount import no other module of this package."""
 
 import contextlib
 import itertools
@@ -12,7 +12,7 @@ from fs.storage.base import HIDDEN
 from mount.system import mounts, run_dir
 
 if TYPE_CHECKING:
-    from mount.login.store import PlainStore
+    from mount.login.store import PlainStore, UnmountedStore
 
 MAX_DEPTH, MAX_DIRECTORIES, MAX_ENTRIES = 4, 2000, 20_000
 NOT_ALL = "there are too many entries to search for all runs; name a directory further down"
@@ -26,6 +26,19 @@ def locate(path: str) -> tuple[run_dir.RunDir, str]:
         if (store := plain_store(path)) is None:
             raise
     return store, store.relative(path)
+
+
+def is_url(path: str) -> bool:
+    return path.startswith("s3://")
+
+
+def bucket_store(path: str) -> UnmountedStore | None:
+    """Returns the store of s3://BUCKET/PATH; None for any other path. Raises CkptfsError."""
+    if not is_url(path):
+        return None
+    from mount.login.bucket import BucketStore  # slow to import
+
+    return BucketStore(path)
 
 
 def plain_store(path: str) -> PlainStore | None:

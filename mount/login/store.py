@@ -1,24 +1,33 @@
-"""Answers the requests of commands from a directory store, in place of a worker.
+"""Answers the requests of commands from a store, in place of a worker.
 
 Invariants:
-- It reads with the rights of the user, and lists only what the directory has now.
+- It reads with the rights of the user, and lists only what the store has now.
 - The notes of a job that no longer reports can speak against a checkpoint, but never for it.
 """
 
+import abc
 import contextlib
 import itertools
 import os
 import stat
 import time
-from collections.abc import Iterator
-from functools import cached_property
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, cast
 
 from fs.checkpoints.aside import ROLLBACK, folder_name
 from fs.checkpoints.kinds import LOG, kind_of
 from fs.checkpoints.names import ASIDE, has_temporary
-from fs.storage.base import ABSENT, HIDDEN, ObjectMissing, StoreError
+from fs.storage.base import (
+    ABSENT,
+    HIDDEN,
+    ObjectInfo,
+    ObjectMissing,
+    ObjectStore,
+    StoreError,
+    is_silence,
+)
 from fs.storage.directory.directories import STAGING
 from fs.storage.directory.listing import SCRATCH
 from fs.storage.directory.store import DirectoryStore
@@ -33,7 +42,7 @@ from fs.storage.manifests import (
     read_record,
 )
 from mount.console.output import say_remark
-from mount.login.job import read_job
+from mount.login.job import JobSight, read_job
 from mount.protocol.answers import Answer, AsideAnswer, CheckpointsAnswer, DoubtedFile, FileReport
 from mount.protocol.calls import UNREADABLE, WithoutMount, path_of
 from mount.protocol.errors import CommandError, Denied, NoSuchFile, Unsupported
@@ -45,23 +54,51 @@ MIXTURE = "only some files of the last complete save were replaced"
 _KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 
 
-class PlainStore(WithoutMount):
-    """The store in the directory *root*, with the records that it had at their first use."""
+class UnmountedStore(WithoutMount):
+    """A store with the records that it had at their first use, and with those of its last *job*."""
 
-    def __init__(self, root: Path) -> None:
-        super().__init__(HIDDEN, root)
-        self.root = root
-        self.job = read_job(root)
-        self.objects = DirectoryStore(str(root))
+    def __init__(self, base: Path, job: JobSight) -> None:
+        super().__init__(HIDDEN, base)
+        self.job = job
 
-    def mountpoint(self) -> str:
-        return str(self.root)
-
-    def is_own(self) -> bool:
-        return os.getuid() == 0  # others may change only their own files
-
+    @abc.abstractmethod
     def relative(self, path: str) -> str:
-        return os.path.relpath(os.path.realpath(path), self.root)
+        """Returns the path for which the store was opened, relative to it."""
+
+    @abc.abstractmethod
+    def was_never_mounted(self) -> bool: ...
+
+    @abc.abstractmethod
+    def open_objects(self) -> ObjectStore: ...
+
+    @abc.abstractmethod
+    def _head(self, key: str) -> ObjectInfo: ...
+
+    @abc.abstractmethod
+    def _status(self, key: str) -> FileReport | None: ...
+
+    @abc.abstractmethod
+    def _record[T](self, key: str, kind: type[T]) -> T | None: ...
+
+    @abc.abstractmethod
+    def _record_keys(self, prefix: str) -> list[str]: ...
+
+    def _concerns(self, keys: Iterable[str]) -> bool:
+        """Returns False if a record with these keys is about another run, and too costly to check."""
+        return True
+
+    def _map[T, R](self, call: Callable[[T], R], values: Iterable[T]) -> Iterable[R]:
+        return map(call, values)
+
+    def _records[T](self, prefix: str, kind: type[T]) -> Iterable[T | None]:
+        return self._map(partial(self._record, kind=kind), self._record_keys(prefix)[:MAX_RECORDS])
+
+    def answer[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT:
+        if isinstance(request, CheckpointsRequest):
+            return cast("AnswerT", self.facts)
+        raise Unsupported(
+            f"this needs a mount: ckptfs run --over {self.mountpoint()} -- ckptfs ..."
+        )
 
     def tell_job(self, key: str, *, quiet: bool) -> dict[str, Any]:
         is_bare = self.job.state == "unknown" and self.was_never_mounted()
@@ -70,55 +107,11 @@ class PlainStore(WithoutMount):
             say_remark(f"ckptfs: {self.job.describe()}{more}")
         return {"job": self.job.as_json(key)}
 
-    def was_never_mounted(self) -> bool:
-        """Returns whether only jobs that run directly on the directory have left records."""
-        with contextlib.suppress(OSError):
-            # a job that cannot mount first shows a start, and "." begins the draft of a note
-            kinds = "bare", "start.", ".", "jobs-", "tmp", "meta", "probes"
-            return all(name.startswith(kinds) for name in os.listdir(self.path))
-        return False
-
     def why_behind(self, key: str) -> str:
         if self.job.state == "unknown" and self.was_never_mounted():
             return ""
         is_reported = self.job.state in ("running", "ended")
         return "" if is_reported and not self.job.may_lack_saves(key) else self.job.describe()
-
-    def entries(self, relative: str) -> Iterator[FileReport]:
-        path = self.local_path(relative)
-        try:
-            if not stat.S_ISDIR((status := os.lstat(path)).st_mode):
-                yield _report(path, status)
-                return
-            with os.scandir(path) as listing:
-                for entry in listing:
-                    if entry.name != HIDDEN and not entry.name.startswith((STAGING, SCRATCH)):
-                        with contextlib.suppress(FileNotFoundError):
-                            yield _report(entry.path, entry.stat(follow_symlinks=False))
-        except FileNotFoundError, NotADirectoryError:
-            raise NoSuchFile(f"no such file: {relative}") from None
-        except PermissionError:
-            raise Denied(f"permission denied: {relative}") from None
-        except OSError as error:
-            raise CommandError(f"{relative}: {error.strerror}") from None
-
-    def answer[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT:
-        if isinstance(request, CheckpointsRequest):
-            return cast("AnswerT", self.facts)
-        if isinstance(request, AsideRequest):
-            return cast("AnswerT", AsideAnswer(self._make_aside()))
-        raise Unsupported(f"this needs a mount: ckptfs run --over {self.root} -- ckptfs ...")
-
-    def _make_aside(self) -> str:
-        folder = folder_name(time.time_ns(), ROLLBACK)
-        with contextlib.suppress(FileExistsError):
-            os.mkdir(self.root / ASIDE)
-        top = os.open(self.root / ASIDE, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
-        try:
-            os.mkdir(folder.split("/")[1], 0o755, dir_fd=top)
-        finally:
-            os.close(top)
-        return folder
 
     @cached_property
     def facts(self) -> CheckpointsAnswer:
@@ -132,7 +125,9 @@ class PlainStore(WithoutMount):
                 if change.meta and change.offset is None and kind_of(change.key) is not LOG
                 if change.has_contents
             ]
-            left = [change for change in files if self._is_left(change)]
+            if not self._concerns(change.key for change in files):
+                continue
+            left = list(itertools.compress(files, self._map(self._is_left, files)))
             facts.writing += [change.key for change in left if not self._status(change.key)]
             if 0 < len(left) < len(files):
                 facts.writing += [change.key for change in left]
@@ -141,12 +136,13 @@ class PlainStore(WithoutMount):
             if (
                 mark
                 and mark.is_fixed
+                and self._concerns(mark.homes)
                 and (safe := self._record(manifest_key(mark.series), Manifest))
             ):
                 saved = [
                     file for file in safe.files if file.spare and file.path not in safe.carried
                 ]
-                if len(set(map(self._has, saved))) > 1:
+                if len(set(self._map(self._has, saved))) > 1:
                     facts.doubts += [DoubtedFile(file.path, MIXTURE) for file in saved]
         return facts
 
@@ -157,7 +153,7 @@ class PlainStore(WithoutMount):
 
         def is_unchanged(key: str) -> bool:
             status = self._status(key)
-            return status is not None and status.st_mtime_ns <= details.looked_ns
+            return status is not None and status.mtime_ns <= details.looked_ns
 
         def is_stored(key: str) -> bool:
             return is_running and not self.job.may_lack_saves(key) and is_unchanged(key)
@@ -184,20 +180,92 @@ class PlainStore(WithoutMount):
 
     def _is_left(self, change: NameChange) -> bool:
         try:
-            return self.objects.head(change.key).etag == change.before != ABSENT
+            return self._head(change.key).etag == change.before != ABSENT
         except ObjectMissing:
             return True
-        except StoreError:
+        except StoreError as error:
+            if is_silence(error):
+                raise
             return False  # the file cannot be read either
 
     def _has(self, file: ListedFile) -> bool:
-        if (status := self._status(file.path)) is None or status.st_size != file.size:
+        if (status := self._status(file.path)) is None or status.size_bytes != file.size:
             return False
-        return status.st_mtime_ns in (file.mtime_ns, file.mtime_ns // 10**9 * 10**9)  # Lustre
+        return status.mtime_ns in (file.mtime_ns, file.mtime_ns // 10**9 * 10**9)  # Lustre
 
-    def _status(self, key: str) -> os.stat_result | None:
+
+class PlainStore(UnmountedStore):
+    """The store in the directory *root*."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root, read_job(root))
+        self.root = root
+        self.objects = DirectoryStore(str(root))
+
+    def mountpoint(self) -> str:
+        return str(self.root)
+
+    def is_own(self) -> bool:
+        return os.getuid() == 0  # others may change only their own files
+
+    def relative(self, path: str) -> str:
+        return os.path.relpath(os.path.realpath(path), self.root)
+
+    def was_never_mounted(self) -> bool:
+        """Returns whether only jobs that run directly on the directory have left records."""
+        with contextlib.suppress(OSError):
+            # a job that cannot mount first shows a start, and "." begins the draft of a note
+            kinds = "bare", "start.", ".", "jobs-", "tmp", "meta", "probes"
+            return all(name.startswith(kinds) for name in os.listdir(self.path))
+        return False
+
+    def entries(self, relative: str) -> Iterator[FileReport]:
+        path = self.local_path(relative)
+        try:
+            if not stat.S_ISDIR((status := os.lstat(path)).st_mode):
+                yield _report(path, status)
+                return
+            with os.scandir(path) as listing:
+                for entry in listing:
+                    if entry.name != HIDDEN and not entry.name.startswith((STAGING, SCRATCH)):
+                        with contextlib.suppress(FileNotFoundError):
+                            yield _report(entry.path, entry.stat(follow_symlinks=False))
+        except FileNotFoundError, NotADirectoryError:
+            raise NoSuchFile(f"no such file: {relative}") from None
+        except PermissionError:
+            raise Denied(f"permission denied: {relative}") from None
+        except OSError as error:
+            raise CommandError(f"{relative}: {error.strerror}") from None
+
+    def answer[AnswerT: Answer](self, request: Request[AnswerT]) -> AnswerT:
+        if isinstance(request, AsideRequest):
+            return cast("AnswerT", AsideAnswer(self._make_aside()))
+        return super().answer(request)
+
+    def _make_aside(self) -> str:
+        folder = folder_name(time.time_ns(), ROLLBACK)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(self.root / ASIDE)
+        top = os.open(self.root / ASIDE, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            os.mkdir(folder.split("/")[1], 0o755, dir_fd=top)
+        finally:
+            os.close(top)
+        return folder
+
+    def kind_at(self, relative: str) -> str:
+        path = self.local_path(relative)
+        return "file" if os.path.isfile(path) else "directory" * os.path.isdir(path)
+
+    def open_objects(self) -> ObjectStore:
+        return self.objects
+
+    def _head(self, key: str) -> ObjectInfo:
+        return self.objects.head(key)
+
+    def _status(self, key: str) -> FileReport | None:
         with contextlib.suppress(OSError, ValueError):
-            return os.lstat(self.local_path(path_of(key)))
+            return _report(path := self.local_path(path_of(key)), os.lstat(path))
         return None
 
     def _record[T](self, key: str, kind: type[T]) -> T | None:
@@ -205,10 +273,10 @@ class PlainStore(WithoutMount):
             return read_record(self.objects, key, kind)
         return None
 
-    def _records[T](self, prefix: str, kind: type[T]) -> Iterator[T | None]:
+    def _record_keys(self, prefix: str) -> list[str]:
         with contextlib.suppress(StoreError):
-            for key in itertools.islice(list_records(self.objects, prefix), MAX_RECORDS):
-                yield self._record(key, kind)
+            return list_records(self.objects, prefix)
+        return []
 
 
 def _report(path: str, status: os.stat_result) -> FileReport:

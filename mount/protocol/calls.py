@@ -30,6 +30,10 @@ class WithoutMount(run_dir.RunDir, abc.ABC):
     def entries(self, relative: str) -> Iterator[FileReport]: ...
 
     @abc.abstractmethod
+    def kind_at(self, relative: str) -> str:
+        """Returns the `kind` of an entry; "" if there is none."""
+
+    @abc.abstractmethod
     def tell_job(self, key: str, *, quiet: bool) -> dict[str, Any]:
         """Prints a remark about a job that has not ended. Returns the keys for --json."""
 

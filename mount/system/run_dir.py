@@ -130,6 +130,17 @@ class RunDir:
         """Returns the path under which this process sees a path that is relative to the mount."""
         return os.path.join(self.mountpoint(), relative)
 
+    def exists(self, relative: str) -> bool:
+        return os.path.exists(self.local_path(relative))
+
+    def read_start(self, relative: str, limit_bytes: int) -> bytes:
+        """Reads a small file. Raises OSError."""
+        with open(self.local_path(relative), "rb") as file:
+            return file.read(limit_bytes)
+
+    def read_link(self, relative: str) -> str:
+        return os.readlink(self.local_path(relative))
+
     @property
     def hidden_mountpoint(self) -> Path:
         """Where the daemons see a mount that covers its store for the command of `ckptfs run`."""

@@ -214,7 +214,7 @@ class Directory:
         self._entries = self._list(relative)
         self._names = set(map(posixpath.basename, self._entries))
         self._trackers = {
-            key_of(path): _read_tracker(run.local_path(path))
+            key_of(path): _read_tracker(run, path)
             for path, entry in self._entries.items()
             if entry.kind == "file" and kind_of(path) is POINTER
             if may_point(path, entry.size_bytes)
@@ -469,8 +469,8 @@ class Directory:
 
     def examine(self, candidate: CheckpointEntries) -> Checkpoint:
         """Finds out whether a checkpoint is complete, and how safe it is."""
-        directory = self._run.local_path(self.relative)
-        paths = tuple(_join(directory, name) for name in self._names_to_load(candidate))
+        names = self._names_to_load(candidate)
+        paths = tuple(self._run.local_path(_join(self.relative, name)) for name in names)
         try:
             files = self._files_of(candidate)
         except Denied as error:
@@ -715,13 +715,13 @@ def _join(directory: str, name: str) -> str:
     return posixpath.normpath(posixpath.join(directory, name))
 
 
-def _read_tracker(path: str) -> str:
+def _read_tracker(run: RunDir, relative: str) -> str:
     """Reads a tracker; "" if it was just removed."""
     try:
-        with open(path, "rb") as file:
-            return file.read(MAX_TRACKER_BYTES).decode(errors="replace")
+        return run.read_start(relative, MAX_TRACKER_BYTES).decode(errors="replace")
     except FileNotFoundError:
         return ""
     except OSError as error:
+        path = run.local_path(relative)
         text = f"{path}: cannot read the name of the last complete checkpoint: {error.strerror}"
         raise CkptfsError(text) from error

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import click
 
 from fs.errors import CkptfsError
+from fs.storage.s3.options import InvalidStoreOption
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import (
     RUN_DIRECTORIES,
@@ -36,7 +37,7 @@ from mount.console.output import (
     say_warnings,
     size_text,
 )
-from mount.login.places import locate
+from mount.login.places import bucket_store, is_url, locate
 from mount.protocol.calls import WithoutMount
 from mount.protocol.errors import NoSuchFile
 from mount.system import run_dir
@@ -76,7 +77,7 @@ def latest(
     """Print the newest complete checkpoint in DIRECTORY, and how safe it is.
 
     Without DIRECTORY: the working directory if it is on a mount, or else the only mount. In a directory store without
-    a mount, it names only a checkpoint that you can read there.
+    a mount, it names only a checkpoint that you can read there. DIRECTORY may also be s3://BUCKET/PATH.
 
     Newest: the highest number in names such as step_100, checkpoint-500 or epoch=1-step=40.ckpt, or in those that a
     rule's `group` matches; or a later file of the same kind that is named like last.ckpt. If any other file may be the
@@ -96,17 +97,25 @@ def latest(
 
     Example: ckptfs latest /fsx/me/run --link
     """
+    if as_link and is_url(directory):
+        raise click.UsageError("--link needs a directory on a mount, not a bucket")
     try:
-        run, relative = locate(os.path.realpath(directory))
+        store = bucket_store(directory)
+        run, relative = (
+            (store, store.relative(directory)) if store else locate(os.path.realpath(directory))
+        )
         found, doubt, skipped = _Newest(None)
         behind = run.why_behind(key_of(relative)) if isinstance(run, WithoutMount) else ""
-        if not behind or os.path.lexists(directory):
-            _require_directory(directory)
+        if not behind or (store.exists(relative) if store else os.path.lexists(directory)):
+            if store is None:
+                _require_directory(directory)
+            elif (kind := store.kind_at(relative)) != "directory":
+                raise _NoDirectory(f"{directory}: {'not a' if kind else 'no such'} directory")
             with late_progress("checking", quiet=quiet or as_json) as on_progress:
                 found, doubt, skipped = _find_newest(run, relative, tier, on_progress, quiet=quiet)
         if behind and found is None:
             raise CkptfsError(f"the directory has no complete one, but {behind}")
-    except _NoDirectory, NoSuchFile, run_dir.NoSuchMount:
+    except _NoDirectory, NoSuchFile, InvalidStoreOption, run_dir.NoSuchMount:
         raise
     except (CkptfsError, OSError) as error:
         reason = getattr(error, "strerror", None) or error

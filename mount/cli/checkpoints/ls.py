@@ -33,11 +33,11 @@ from mount.console.output import (
     size_text,
     unicode_text,
 )
-from mount.login.places import locate
+from mount.login.places import bucket_store, locate
 from mount.protocol import client
 from mount.protocol.answers import FileReport
 from mount.protocol.calls import WithoutMount, ask_about
-from mount.protocol.errors import Denied
+from mount.protocol.errors import Denied, NoSuchFile
 from mount.protocol.requests import RetainedRequest
 from mount.system import run_dir
 from mount.system.run_dir import NoSuchMount, RunDir
@@ -111,7 +111,8 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     """List PATH, one line for each checkpoint, other directory or file, and show how safe each is.
 
     Without PATH: the working directory if it is on a mount, or else the only mount. The directory of a run shows the
-    name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount.
+    name of its newest checkpoint, complete or not. PATH may also lie in a directory store without a mount, or be
+    s3://BUCKET/PATH.
 
     COMPLETE: as for `ckptfs latest`; - means that the format is unknown, and ? that a file cannot be read now, or
     that nothing proves that no file is missing, as in a checkpoint that another program has copied into the store.
@@ -196,6 +197,8 @@ def _short_age(since_ns: int) -> str:
 
 def follow_link(path: str) -> tuple[RunDir, str]:
     """Returns the mount and the path relative to it. Follows a symlink if its target is on a mount, too."""
+    if store := bucket_store(path):
+        return store, store.relative(path)
     found = locate(path)
     if os.path.islink(path) and os.path.exists(path):
         with contextlib.suppress(NoSuchMount):
@@ -210,12 +213,16 @@ def _rows(
     checkpoint, store = None, ask_store(run, relative)
     say_warnings(store.warnings())
     directory_at = partial(Directory, run, on_progress=on_progress, damaged=store.damaged)
-    if relative != run.top:
-        parent, name = os.path.split(relative)
-        above = directory_at(parent or ".")
+    above, (parent, name) = None, os.path.split(relative)
+    try:
+        above = directory_at(parent or ".") if relative != run.top else None
+    except Denied:
+        if not isinstance(run, WithoutMount):  # a key may be valid for one run only
+            raise
+    if above is not None:
         own = next(_rows_of(run, above, only=name), None)
         if own is None:
-            raise CkptfsError(f"no such file: {relative}")
+            raise NoSuchFile(f"no such file: {relative}")
         checkpoint = own if own.is_checkpoint else None
         if own.entry is None or own.entry.kind != "directory":
             return checkpoint, [own]
@@ -275,8 +282,8 @@ def _rows_of(
             yield row._replace(complete=False, problem=lack) if (lack := next(lacks, "")) else row
         else:
             target = ""
-            with contextlib.suppress(OSError):  # no symlink, or just removed
-                target = os.readlink(run.local_path(path))
+            with contextlib.suppress(OSError):  # it was just removed
+                target = run.read_link(path) if entry.kind == "symlink" else ""
             yield ListRow([name], None, entry=entry, target=target)
 
 

@@ -48,7 +48,7 @@ def pointer_problem(run: RunDir, directory: Directory) -> str:
         if _is_tracker(name, entry) and entry.kind == "file" and not entry.size_bytes:
             return f"{name} is empty"
         with contextlib.suppress(OSError):  # it was just removed, or is private
-            text = read_pointer(run.local_path(path), is_link=entry.kind == "symlink")
+            text = read_pointer(run, path, is_link=entry.kind == "symlink")
             is_tracker = _is_tracker(name, entry)
             problem = _problem_of(run, directory, path, text, is_tracker=is_tracker)
             # The job may have saved and moved its pointer since the listing.
@@ -72,12 +72,11 @@ def may_lag_in_store(directory: Directory, *, is_uploading: bool) -> bool:
     )
 
 
-def read_pointer(path: str, *, is_link: bool) -> str:
+def read_pointer(run: RunDir, relative: str, *, is_link: bool) -> str:
     """Returns the target of a symlink, or the text of a file. Raises OSError."""
     if is_link:
-        return os.readlink(path)
-    with open(path, "rb") as file:
-        return file.read(MAX_TRACKER_BYTES).decode(errors="replace")
+        return run.read_link(relative)
+    return run.read_start(relative, MAX_TRACKER_BYTES).decode(errors="replace")
 
 
 def _is_tracker(name: str, entry: FileReport) -> bool:
@@ -186,5 +185,6 @@ def _exists(run: RunDir, directory: Directory, word: str, names: list[str]) -> b
     if word.isdecimal():
         return any(int(word) in _numbers(name) for name in names)
     stem = re.compile(rf"(?<![a-zA-Z\d]){re.escape(posixpath.basename(word.rstrip('/')))}(?!\d)")
-    path = os.path.join(run.local_path(directory.relative), word)
-    return any(map(stem.search, names)) or os.path.exists(path)
+    if any(map(stem.search, names)):
+        return True
+    return os.path.exists(word) if word[:1] == "/" else run.exists(f"{directory.relative}/{word}")

@@ -11,7 +11,7 @@ from unittest import mock
 
 from fs.checkpoints.judge import FileVerdict, judge_file
 from fs.errors import CkptfsError, FsError
-from mount.cli.checkpoints import contents, finder, ls, pointer_check, run_status
+from mount.cli.checkpoints import contents, finder, ls, run_status
 from mount.node.commands.job import Job
 from mount.protocol import client, wire
 from mount.protocol.errors import CommandError
@@ -23,6 +23,9 @@ RUN_DIR = SimpleNamespace(
     top=".",
     local_path=lambda path: f"/nonexistent/{path}",
     is_of_job=lambda: False,
+    exists=lambda path: False,
+    read_start=lambda path, limit_bytes: Path("/nonexistent").read_bytes(),
+    read_link=lambda path: str(Path("/nonexistent").readlink()),
 )
 NO_THREADS = SimpleNamespace(map=map, shutdown=lambda **options: None)
 
@@ -33,9 +36,6 @@ def _reading(node):
     def read(path):
         return block_on(node.read, posixpath.normpath(path.removeprefix("/nonexistent/")))
 
-    def text_of(path, is_link=False):
-        return read(path).decode(errors="replace")
-
     def verdict_of(self, path, entry):
         try:
             data = read(path)
@@ -44,8 +44,8 @@ def _reading(node):
         return judge_file(path, len(data), lambda at, length: data[at : at + length])
 
     yield mock.patch.object(contents.Contents, "_verdict_of", verdict_of)
-    yield mock.patch.object(finder, "_read_tracker", text_of)
-    yield mock.patch.object(pointer_check, "read_pointer", text_of)
+    yield mock.patch.object(RUN_DIR, "read_start", lambda path, limit_bytes: read(path))
+    yield mock.patch.object(RUN_DIR, "read_link", lambda path: read(path).decode())
 
 
 async def _run(node, function, *, reads=False):
