@@ -339,10 +339,9 @@ class MovePlanner:
         at_ns, end_ns = min(times_ns.values()), max(times_ns.values())
         synced = self._synced[bisect(self._synced, (at_ns,)) : bisect(self._synced, (end_ns,))]
         is_interleaved = any(key not in times_ns for _, key in synced)
-        if top.checkpoint:
+        if top.checkpoint and (weights := [one for one in contents if one.is_data]):
             # step_2/ follows all that was synced before its last weights.
-            weights = (one for one in contents if one.is_data)
-            last_ns = max((times_ns[one.key] for one in weights), default=at_ns)
+            last_ns = max(times_ns[one.key] for one in weights)
             first_ns = min((ns for ns, key in synced if key in times_ns), default=last_ns)
             notes_ns = (ns for ns, key in synced if key in self._notes and key not in times_ns)
             if any(first_ns <= ns < last_ns for ns in notes_ns):
