@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from fs.checkpoints.save import SaveListing
 
-FULL_SHARE = 0.5  # of the largest save of its series; a smaller one may be a delta
+FULL_SHARE = 0.9  # of the largest save of its series; a smaller one may be a delta
 _DELTA = re.compile(r"(?<![a-z])(?:deltas?|diffs?|incr|incremental)(?![a-z])", re.IGNORECASE)
 
 
