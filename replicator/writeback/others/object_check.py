@@ -3,8 +3,7 @@
 Invariants:
 - An object is present if its ETag, or its size and checksums, are the recorded ones.
 - An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
-  uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted. So is
-  one that a job which shares the store has saved again (fs.storage.ownership).
+  uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted.
 - If a program deletes its own object from a bucket, that is never undone. About the deletion of another,
   replicator.writeback.others.bucket_watch decides.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
