@@ -30,15 +30,17 @@ def describe(record: SeriesRecord, commits: Iterable[str]) -> DeclaredSeries | N
         return None
     keys = {file.key for file in safe.files} - {*safe.carried}
     ends = {*commits, *(one.key for one in safe.pointers if is_tracker(one.key))}
-    if not ends and not any(is_final_marker(file.key.rpartition("/")[2]) for file in safe.files):
+    ends.update(file.key for file in safe.files if is_final_marker(file.key.rpartition("/")[2]))
+    if not ends:
         return None
-    keys.update(file.key for file in safe.files if is_final_marker(file.key.rpartition("/")[2]))
     homes, patterns = set(record.homes), set[str]()
     for key in keys | ends:
         places = _places(key)
         patterns.add(_pattern(*next((one for one in places if one[0] in homes), places[0])))
     is_stored = record.store.safe is not None
-    return DeclaredSeries(tuple(sorted(patterns)[:MAX_PATTERNS]), is_stored, safe.label)
+    marks_ns = [one.mtime_ns for one in (*safe.files, *safe.pointers) if one.key in ends]
+    marked_ns = 0 if safe.label else max(marks_ns, default=safe.saved_ns)
+    return DeclaredSeries(tuple(sorted(patterns)[:MAX_PATTERNS]), is_stored, safe.label, marked_ns)
 
 
 def is_in_finished_save(key: str, series: DeclaredSeries) -> bool:

@@ -257,12 +257,13 @@ class RefusalReport(msgspec.Struct, frozen=True):
 class DeclaredSeries(msgspec.Struct, frozen=True, array_like=True):
     """The files of a series with a safe save (fs.checkpoints.declared_series). *is_stored*: the store has one.
 
-    *label*: of that save.
+    *label*: of that save. *marked_ns*: under fixed names, the time of its marker.
     """
 
     patterns: tuple[str, ...]
     is_stored: bool
     label: str = ""
+    marked_ns: int = 0
 
 
 class KeeperNotes(msgspec.Struct, omit_defaults=True):

@@ -1,8 +1,10 @@
-"""Finds in /proc the files to which processes can write. No request reaches the mount for that."""
+"""Finds in /proc the files that processes have open. No request reaches the mount for that."""
 
 import contextlib
+import itertools
 import os
 import re
+import stat
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -10,6 +12,8 @@ from typing import NamedTuple
 from fs.syscalls import cached_fstat
 
 UNKNOWN = 0  # in place of a process
+NEARBY_DESCRIPTORS = 16
+_OWN_MOUNT = re.compile(rb"^\d+ \d+ (\d+):(\d+) .* - fuse\.ckptfs ", re.MULTILINE)
 _FUSE_MOUNT = re.compile(rb"^(\d+) \d+ (\d+):(\d+) .* - fuse", re.MULTILINE)
 _DESCRIPTOR = re.compile(rb"flags:\s+(\d+)\nmnt_id:\s+(\d+)(?:\nino:\s+(\d+))?")
 _SHARED_MAPPING = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+)")
@@ -64,17 +68,47 @@ def _opened_by(pid: int, descriptors: Iterable[str], *, only_writable: bool = Tr
     for descriptor, mount, ino in rows:
         if mount in mounts:
             with contextlib.suppress(FileNotFoundError):
-                inos.add(int(ino) if ino else _inode_behind(f"/proc/{pid}/fd/{descriptor}"))
+                link = f"/proc/{pid}/fd/{descriptor}"  # fdinfo has no inode before Linux 5.14
+                inos.add(int(ino) if ino else _status_behind(link).st_ino)
     return inos
 
 
-def _inode_behind(link: str) -> int:
-    """Returns the inode number of a descriptor, which fdinfo lacks before Linux 5.14."""
+def _status_behind(link: str) -> os.stat_result:
     fd = os.open(link, os.O_PATH)
     try:
-        return cached_fstat(fd).st_ino
+        return cached_fstat(fd)
     finally:
         os.close(fd)
+
+
+def inputs_of_closing(thread: int) -> list[str]:
+    """Returns the links in /proc to the files that a thread had opened for reading just before the one it closes.
+
+    A new descriptor gets the lowest free number, and the one that is being closed is free already.
+    """
+    top, links = f"/proc/{thread}/fd/", []
+    with contextlib.suppress(OSError):
+        used = set(os.listdir(top))
+        closed = next(number for number in itertools.count(3) if str(number) not in used)
+        for number in range(max(3, closed - NEARBY_DESCRIPTORS), closed):
+            with contextlib.suppress(FileNotFoundError):
+                is_read_only = not os.lstat(link := f"{top}{number}").st_mode & stat.S_IWUSR
+                path = os.readlink(link) if is_read_only else ""
+                if path.startswith("/") and path not in ("/dev/null", "/dev/urandom"):
+                    links.append(link)
+    return links
+
+
+def original_among(thread: int, links: list[str], size: int) -> os.stat_result | None:
+    """Returns a regular file of a size that lies outside of ckptfs. *links*: from `inputs_of_closing`."""
+    for link in reversed(links):
+        with contextlib.suppress(OSError):
+            status = _status_behind(link)
+            if stat.S_ISREG(status.st_mode) and status.st_size == size:
+                own = _OWN_MOUNT.findall(Path(f"/proc/{thread}/mountinfo").read_bytes())
+                if all(os.makedev(int(major), int(minor)) != status.st_dev for major, minor in own):
+                    return status
+    return None
 
 
 def _mapped_by(pid: int) -> set[int]:

@@ -21,6 +21,7 @@ import os
 import stat
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Protocol, cast
 
 import trio
@@ -56,6 +57,7 @@ from fs.posix.writing import Merges, Writing
 from fs.posix.written_files import WrittenFiles
 from fs.posix.xattrs import PREFIX as VIRTUAL_XATTRS
 from fs.posix.xattrs import VirtualXattrs
+from fs.threads import for_each, in_slices
 from fs.types import (
     BLOCK_BYTES,
     FH_CACHED,
@@ -79,6 +81,7 @@ SELINUX_XATTR = b"security.selinux"
 XATTR_NAMESPACES = (b"user.", b"trusted.", b"security.")
 LISTING_ENTRIES = 1024  # as many as fit into one readdir buffer
 LISTINGS_KEPT = 64
+SYNCS_AT_ONCE = 256
 
 
 def _require_xattr_namespace(xattr: bytes) -> None:
@@ -143,6 +146,9 @@ class Syncs(Protocol):
 
     async def wait_for_names(self) -> None:
         """Waits for the names that synced files have got later, after an fsync(2) of a directory."""
+
+    def is_exposed(self, attr: Attr) -> bool:
+        """Returns whether only this node has the version of a closed file, and another place is to get it."""
 
     @property
     def callers(self) -> Callers: ...
@@ -870,7 +876,7 @@ class Vfs:
         if fh & FH_WRITABLE:
             ino = fh & FH_INO_MASK
             is_hidden = self._syncs is not None and self._syncs.callers.uses_passthrough(ino)
-            if self._moves is not None and ino in self._moves.arriving:
+            if self._moves is not None and await self._moves.ends_with_close(ino):
                 await self._sync(ino, is_move=True)
             elif is_hidden and await self._written.may_have_hidden_msync(ino):
                 await self._sync(ino, is_move=False)
@@ -959,9 +965,25 @@ class Vfs:
         """Returns whether a stat of a file may end a move, so that the kernel must not cache its attributes."""
         if self._moves is None or attr.ino not in self._moves.copied:
             return False
-        if self._written.is_stored(attr):
+        if not self._may_wait(attr):
             del self._moves.copied[attr.ino]
         return attr.ino in self._moves.copied
+
+    def _may_wait(self, attr: Attr) -> bool:
+        """Returns whether an fsync of a file may have to wait."""
+        if self._syncs is None or not (attr.nlink and attr.cached):
+            return False
+        if self.open_files.has_writers(attr.ino):
+            return True
+        return not self._written.is_stored(attr) and self._syncs.is_exposed(attr)
+
+    async def before_syncfs(self, op: Op) -> None:
+        """Syncs the files of this node, if a request is the open of `sync -f`."""
+        if self._moves is not None and await self._moves.syncs_filesystem(op):
+            known = in_slices(list(self.index.regular_files()))
+            files = [attr.ino async for attr in known if self._may_wait(attr)]
+            await for_each(files, partial(self._sync, is_move=False), SYNCS_AT_ONCE)
+            await self.fsync_directory()
 
     async def before_stat(self, attr: Attr, op: Op) -> None:
         if self._moves and self.is_unstored_copy(attr) and await self._moves.is_by_mover(op):
@@ -993,7 +1015,7 @@ class Vfs:
         if not self.open_files.count_writers(ino):
             self.changes.end(ino)
             if self._moves is not None:
-                self._moves.arriving.discard(ino)
+                self._moves.note_written(ino)
             if self.fences is not None:
                 self.fences.forget_writers(ino)
         if self._copies is not None:

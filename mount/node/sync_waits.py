@@ -4,6 +4,8 @@ Invariants:
 - No timeout ends a wait with success. The size of a file does not shorten it.
 - A file of a declared series with a safe save does not wait: a recovery would undo its save. Nor does a shard of
   the gateway, whose client asks only for RAM.
+- Under fixed names, a correction looks like the start of the next save. So only a process counts as saving that had
+  synced such a file before the marker of the safe save.
 - Without another node, the store has the only copy of the names too. So the rename that follows a sync waits too,
   a later one waits in the fsync of a directory, and so does the deletion of a journal, which is SQLite's commit.
 """
@@ -59,6 +61,8 @@ class SyncWaits:
         self._fsyncs = trio.CapacityLimiter(FSYNCS_AT_ONCE)
         self._synced: OrderedDict[int, float] = OrderedDict()
         self._renamed: set[int] = set()  # those of them whose new names have not waited
+        # by process and pattern: the markers that were safe at its first fsync
+        self._first_marks: OrderedDict[tuple[int, str], set[int]] = OrderedDict()
 
     async def wait(self, ino: int, *, is_move: bool) -> None:
         core, cluster = self._core, self._cluster
@@ -111,6 +115,15 @@ class SyncWaits:
             await self.wait(ino, is_move=False)
             self._renamed.discard(ino)
 
+    def is_exposed(self, attr: Attr) -> bool:
+        if self._cluster is None or not self._has_other_node(attr.ino):
+            return self._uploads is not None and self._uploads.schedule.uploads_synced(attr.ino)
+        locations, arena = self._cluster.replicas.locations, self._cluster.names.metadata.me.arena
+        if (record := locations.record(attr.ino)) is None or record.version != attr.version:
+            return True
+        has_replica = bool(locations.copies(record) & (locations.arenas().keys() - {arena}))
+        return record.writer == arena and record.size > 0 and not has_replica
+
     def _note_synced(self, ino: int) -> None:
         self._synced[ino] = trio.current_time()
         self._synced.move_to_end(ino)
@@ -131,16 +144,31 @@ class SyncWaits:
         if is_edited or self._core.open_files.writer_flags(ino) & os.O_APPEND:
             return False
         keys = [key for key, rule in rules.items() if rule.on_loss == "recover"]
-        patterns, has_other_node = (
-            set[str]().union(*map(patterns_of, keys)),
-            self._has_other_node(ino),
-        )
+        patterns = set[str]().union(*map(patterns_of, keys))
+        has_other_node = self._has_other_node(ino)
+        writer = self._core.own_files.entries.writer_of(ino)
+        first_marks = {pattern: self._marks_at_first_sync(writer, pattern) for pattern in patterns}
+        is_open = self._core.open_files.has_writers(ino)  # else anybody may have written it
         return any(
             (series.is_stored or has_other_node)
-            and not patterns.isdisjoint(series.patterns)
+            and any(
+                series.label or (is_open and series.marked_ns not in first_marks[pattern])
+                for pattern in patterns.intersection(series.patterns)
+            )
             and not any(is_in_finished_save(key, series) for key in keys)
             for series in self._keeping.notes.declared.values()
         )
+
+    def _marks_at_first_sync(self, writer: int, pattern: str) -> set[int]:
+        """*writer*: a number in the journal; 0 for a process that cannot be seen."""
+        if (key := (writer, pattern)) not in self._first_marks:
+            self._first_marks[key] = {
+                one.marked_ns for one in self._keeping.notes.declared.values()
+            }
+            if len(self._first_marks) > MAX_SYNCED:
+                self._first_marks.popitem(last=False)
+        self._first_marks.move_to_end(key)
+        return self._first_marks[key]
 
     async def _until_durable(self, ino: int) -> None:
         assert self._uploads is not None

@@ -33,6 +33,7 @@ MOVES = [
     [sys.executable, "-c", "import shutil, sys; shutil.move(*sys.argv[1:])"],
     ["rsync", "-r", "--remove-source-files"],
     ["rsync", "-a", "--remove-source-files"],
+    [sys.executable, "-c", "import shutil, sys; shutil.move(*sys.argv[1:], shutil.copyfile)"],
 ]
 
 
@@ -162,7 +163,7 @@ def test_a_move_waits_although_an_equal_file_was_read(mount, disk, tmp_path):
 
 
 def test_a_move_ends_when_the_store_has_the_files(mount, disk, tmp_path):
-    for number, command in enumerate(MOVES):
+    for number, command in enumerate(MOVES[:4]):
         (old := tmp_path / f"old{number}").mkdir()
         for name, data in ("model.ckpt", DATA), ("empty", b""):
             (old / name).write_bytes(data)
@@ -181,6 +182,61 @@ def test_a_move_ends_when_the_store_has_the_files(mount, disk, tmp_path):
         assert (disk.path / old.name / "model.ckpt").read_bytes() == DATA
         assert (disk.path / old.name / "empty").exists()
         assert command != ["mv"] or (disk.path / old.name / "link").is_symlink()
+
+
+@pytest.mark.parametrize("name", ["results.npy", "old.ckpt"])
+def test_a_move_without_times_waits(mount, disk, tmp_path, name):
+    (old := tmp_path / name).write_bytes(DATA)
+    os.utime(old, (1e9, 1e9))
+    assert os.listdir(mount.path) == []
+    disk.go_offline()
+    assert_waits_for_store(mount, disk, *MOVES[4], old, mount.path / name)
+    assert not old.exists() and (disk.path / name).read_bytes() == DATA
+
+
+def test_a_moved_file_keeps_its_time_in_the_store(mount, disk, tmp_path):
+    (old := tmp_path / "a").write_bytes(DATA)
+    os.utime(old, (1e9, 1e9))
+    shutil.move(old, mount.path)
+    mount.cli("wait", str(mount.path), "--timeout", DEADLINE)
+    assert (disk.path / "a").stat().st_mtime == 1e9
+
+
+def test_python_moves_the_symlinks_of_a_directory(mount, disk, tmp_path):
+    (old := tmp_path / "run").mkdir()
+    (old / "best").symlink_to("step_7")
+    os.utime(old / "best", (1e9, 1e9), follow_symlinks=False)
+    assert os.listdir(mount.path) == []
+    disk.go_offline()
+    assert_waits_for_store(mount, disk, *MOVES[1], old, mount.path)
+    assert os.readlink(disk.path / "run/best") == "step_7"
+
+
+@pytest.mark.parametrize("argument", ["", "other"])
+def test_sync_of_the_filesystem_stores_all_files(mount, disk, argument):
+    write_synced(mount.path / "other")
+    disk.go_offline()
+    (mount.path / "closed").write_bytes(DATA)
+    with open(mount.path / "open", "wb", 0) as file:
+        file.write(DATA)
+        assert_waits_for_store(mount, disk, "sync", "-f", mount.path / argument)
+        assert (disk.path / "closed").read_bytes() == (disk.path / "open").read_bytes() == DATA
+
+
+def test_a_write_beside_other_inputs_waits_for_no_store(mount, disk, tmp_path):
+    (tmp_path / "longer").write_bytes(DATA + b"x")
+    write_synced(mount.path / "inside")
+    disk.go_offline()
+    script = """import shutil, sys
+with open(sys.argv[1], "rb") as longer, open("shorter", "wb") as file:
+    file.write(longer.read()[:-1])
+shutil.copyfile("inside", "copy")"""
+    try:
+        command = [sys.executable, "-c", script, tmp_path / "longer"]
+        subprocess.run(command, cwd=mount.path, check=True, timeout=DEADLINE_S)
+    finally:
+        disk.go_online()
+    assert (mount.path / "shorter").read_bytes() == (mount.path / "copy").read_bytes() == DATA
 
 
 def test_copies_and_rules_that_want_less_wait_for_no_store(mount, disk, tmp_path):

@@ -1,0 +1,74 @@
+"""Only the saves of a declared series skip the wait of an fsync. A correction does not."""
+
+import os
+import pickle
+
+import pytest
+import trio
+
+from fs.types import Change, Op
+from tests.support.virtual.cluster import run
+from tests.support.virtual.writer import Process
+
+pytestmark = pytest.mark.slow
+
+WEIGHTS = bytes(range(256)) * 8192
+
+
+async def save(job, home, step):
+    await job.write_and_sync(f"{home}/config.json", b'{"step": %d}' % step)
+    await job.write_and_sync(f"{home}/__0_0.distcp", bytes([step]) + WEIGHTS)
+    await job.write_and_sync(f"{home}/.metadata", pickle.dumps(step))
+
+
+@pytest.mark.parametrize("home", ["run/last", "run/step_{}"])
+@pytest.mark.parametrize("is_closed_first", [False, True])
+def test_each_synced_correction_is_stored(home, is_closed_first):
+    async def story(cluster):
+        job = Process(node := await cluster.add())
+        for step in 1, 2, 3:
+            await save(job, home.format(step), step)
+            await cluster.sleep(100)
+        await job.exit()
+        editor, key = Process(node), f"{home.format(3)}/config.json"
+        for text in b"first", b"second", b"third":
+            if is_closed_first:
+                await editor.write(key, text)
+                await editor.sync(fh := await editor.open(key, os.O_RDONLY))
+                await editor.close(fh)
+            else:
+                await editor.write_and_sync(key, text)
+            assert cluster.store._objects[key].data == text
+            await cluster.sleep(1000)
+
+    run(story, cluster="", has_store=True)
+
+
+def test_later_saves_under_fixed_names_do_not_wait():
+    async def story(cluster):
+        node = await cluster.add()
+        for steps in (1, 2, 3), (4, 5, 6):
+            job = Process(node)
+            for step in steps:
+                began_s = trio.current_time()
+                await save(job, "run/last", step)
+                is_stored = cluster.store._objects["run/last/__0_0.distcp"].data[0] == step
+                assert is_stored == (step == steps[0]), (step, trio.current_time() - began_s)
+                await cluster.sleep(100)
+            await job.exit()
+
+    run(story, cluster="", has_store=True)
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_copy_gets_cached_attributes_without_a_store(nodes):
+    async def story(cluster):
+        node, *_ = [await cluster.add() for _ in range(nodes)]
+        await Process(node).write("copy", WEIGHTS)
+        vfs, ino = node.parts.vfs, (await node.stat("copy")).ino
+        await node._call(lambda: vfs.setattr(ino, Change(mtime_ns=1), Op(0, 0, 1)))
+        assert ino in vfs._moves.copied
+        await cluster.sleep(10)
+        assert not vfs.is_unstored_copy(await node.stat("copy"))
+
+    run(story)
