@@ -56,7 +56,8 @@ def replace_secret(top):
 
 def test_a_cluster_without_former_modes_replaces_a_file(site):
     site.restore(PREVIOUS, "cluster")
-    assert not any(key.startswith(FORMER) for key in site.keys())
+    recorded = read_recording(PREVIOUS, "cluster")["etcd"]
+    assert not any(key.startswith(FORMER) for key in recorded)
     with ThreadPoolExecutor() as pool:
         a, b = pool.map(lambda name: site.mount(name, "cluster", "s3"), "ab")
     replace_secret(b.path)

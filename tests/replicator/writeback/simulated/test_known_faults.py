@@ -1,4 +1,4 @@
-"""Known faults of docs/guarantees.md in which ckptfs keeps the last safe checkpoint. Each test asserts what NFS does."""
+"""Known faults of docs/guarantees.md that keep the last safe checkpoint. Each test asserts what NFS does."""
 
 import pytest
 
