@@ -334,8 +334,8 @@ def _shown_name(row: ListRow) -> str:
 def _print_rows(rows: list[ListRow]) -> None:
     cells = [
         [*_cells(row, row.safety)[:3], _kept_in(row.safety, row.name), _shown_name(row)]
-        if row.safety is not None
-        else ["", "", "", "", _shown_name(row)]
+        if row.safety is not None and (row.safety.files or not row.is_unknown)
+        else ["", "", "?" * row.is_unknown, "", _shown_name(row)]
         for row in rows
     ]
     print_table(("size", "age", "complete", "kept in", "name"), cells, right=(0, 1), heading="name")
@@ -394,7 +394,7 @@ def _json_row(row: ListRow) -> dict[str, Any]:
         "name": unicode_text(row.name),
         "names": row.names,
         "checkpoint": row.is_checkpoint,
-        "complete": row.complete,
+        "complete": None if row.is_unknown else row.complete,
         "problem": row.problem,
         "unproven": row.unproven,
         "target": row.target,

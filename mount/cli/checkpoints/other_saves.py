@@ -8,6 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Container, Mapping
 
+from fs.checkpoints.exports import is_final_model
 from fs.checkpoints.frameworks import FINAL_MARKERS
 from fs.checkpoints.kinds import LOG, POINTER, SMALL_BYTES, WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_data
@@ -105,12 +106,18 @@ def later_saves(checkpoint: Files, steps: Container[tuple[int, ...]], others: Fi
             later[path] = entry
     (_, suffix), usual_bytes = _sizes_by_kind(checkpoint).most_common(1)[0]
     sizes, names, saves = _sizes_by_kind(later), set(map(posixpath.basename, checkpoint)), []
+    own = {path: entry.size_bytes for path, entry in checkpoint.items()}
+    by_folder: dict[str, dict[str, int]] = {}
+    for path, entry in later.items():
+        by_folder.setdefault(posixpath.dirname(path), {})[path] = entry.size_bytes
+    final = {folder for folder, files in by_folder.items() if is_final_model(own, files)}
     for path in later:
         kind = _sort_of(path)
         is_beside = "/" not in path or posixpath.basename(path) in names
         is_state = _is_named_like_state(path) and not path.endswith(_EXPORTS)
         is_alike = is_state or (is_beside and kind[1] == suffix)
         is_alike &= sizes[kind] >= SAVE_SHARE * usual_bytes
+        is_alike &= kind[0] not in final or recognise(path) is not None
         is_named = any(map(is_tracker, path.split("/")))
         if is_alike or (is_named and sizes[kind] >= POINTER_SHARE * usual_bytes):
             saves.append(path)

@@ -3,6 +3,7 @@
 Invariants:
 - A run, and each save, is safe only if each of its files is. Names only choose the save that the answer speaks of.
 - The answer is about the save that the job will load. So it follows pointers, and needs proof that no file is missing.
+- A save that cannot be read is in doubt, but not incomplete.
 - The keeper adds the saves that the job has deleted or overwritten, and that are still kept.
 - While the store may lack the newest `latest`, no numbered save after the keeper's safe one counts as stored.
 """
@@ -20,6 +21,7 @@ import msgspec
 from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
 from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, recognise
+from mount.cli.checkpoints.contents import UNREADABLE
 from mount.cli.checkpoints.finder import Directory, Files, safety_of, survives_node
 from mount.cli.checkpoints.mount_view import MountView, doubts_about, key_of
 from mount.cli.checkpoints.other_saves import holds_data, later_saves, saved_ns
@@ -84,6 +86,7 @@ class RunStatus(msgspec.Struct):
     unproven: why *newest* may lack files, although nothing shows that
     bad_pointer: why a job that follows a pointer cannot resume; it is among the *problems* too
     is_known: the answer covers all files
+    is_private: the files of *newest* cannot be listed, so its safety is unknown
     is_file: the path is a file, which stands for the newest save
     is_keeper_silent: unfinished saves, and kept ones, may be unknown
     is_job: `ckptfs run` has made the mount, so the end of its allocation counts as the loss of all nodes
@@ -107,15 +110,20 @@ class RunStatus(msgspec.Struct):
     is_job: bool = False
     unproven: str = ""
     bad_pointer: str = ""
+    is_private: bool = False
 
 
 class _Listed(NamedTuple):
-    """A save that has its names. *files*: by their paths in the run. *damaged*: one that is truncated."""
+    """A save that has its names. *files*: by their paths in the run. *damaged*: one that is truncated.
+
+    *unreadable*: why it could not be examined. Then it may have no *files*, although the save has.
+    """
 
     save: RunSave
     files: Files
     problem: str
     damaged: FileReport | None = None
+    unreadable: str = ""
 
 
 def file_status(run: RunDir, relative: str) -> RunStatus:
@@ -124,6 +132,8 @@ def file_status(run: RunDir, relative: str) -> RunStatus:
     problem = _directory(run, parent or ".", relative).problems_of_files([relative])[relative]
     entry = next(entries(run, relative))
     status = RunStatus(is_file=True, is_job=run.is_of_job())
+    if problem.startswith(UNREADABLE):
+        status.unproven, problem = problem, ""
     _add_listed_save(
         status, _Listed(RunSave(name, relative, entry.mtime_ns), {name: entry}, problem)
     )
@@ -206,7 +216,9 @@ def _add_doubts(
 ) -> None:
     """Adds why the job may not resume, although the files of its newest save are intact."""
     if newest := next((save for save in saves if not save.problem), None):
-        status.unproven = _doubt_about(run, top, newest) or _lacking_weights(newest, others)
+        status.unproven = (
+            newest.unreadable or _doubt_about(run, top, newest) or _lacking_weights(newest, others)
+        )
     if not status.problems:  # actor/ is whole, and critic/ is not
         status.problems = [
             f"a save in {one.key or './'} is damaged: {one.reason}"
@@ -288,17 +300,25 @@ def _numbered_saves(directory: Directory, top: str, facts: CheckpointsAnswer) ->
         safety = checkpoint.safety
         files = directory.files_in(candidate, top) if safety.files else {}
         path = min(candidate.members)
-        save = RunSave(candidate.group.label, path, saved_ns(files), checkpoint.numbers)
+        save = RunSave(
+            candidate.group.label,
+            path,
+            saved_ns(files) or candidate.mtime_ns * checkpoint.is_unknown,
+            checkpoint.numbers,
+        )
         if all(entry.kind == "file" for entry in candidate.members.values()):
             save.more_files = len(candidate.members) - 1
-        problem = checkpoint.problem or _objection(facts, top, files)
+        problem, unreadable = (
+            ("", checkpoint.problem) if checkpoint.is_unknown else (checkpoint.problem, "")
+        )
+        problem = problem or _objection(facts, top, files)
         paths = {posixpath.normpath(f"{top}/{name}"): files[name] for name in files if problem}
         damaged = (
             paths[path] for path in paths if directory.damage_of(path) not in ("", _OWN_FORMAT)
         )
-        yield _Listed(save, files, problem, next(damaged, None))
+        yield _Listed(save, files, problem, next(damaged, None), unreadable)
         has_replicas = safety.replicas is None or all(map(survives_node, files.values()))
-        if not problem and (safety.store == "durable" if safety.store else has_replicas):
+        if files and not problem and (safety.store == "durable" if safety.store else has_replicas):
             return
 
 
@@ -322,6 +342,8 @@ def _fixed_save(
     recent = [path for path in files if files[path].mtime_ns > last_ns - SAME_SAVE_NS]
     name = max(recent, key=lambda path: (not is_best(path), files[path].size_bytes))
     problems = home.problems_of_files(_in(top, path) for path in recent)
+    unreadable = {path: text for path, text in problems.items() if text.startswith(UNREADABLE)}
+    problems |= dict.fromkeys(unreadable, "")
     name = next((path for path in recent if problems[_in(top, path)]), name)
     problem = (
         problems[_in(top, name)]
@@ -333,7 +355,13 @@ def _fixed_save(
     recent += [path for path in files if not (files[path].durable or is_best(path))]
     save.more_files = len(set(recent)) - 1
     damaged = files[name] if home.damage_of(_in(top, name)) else None
-    return _Listed(save, {path: files[path] for path in recent}, problem, damaged)
+    return _Listed(
+        save,
+        {path: files[path] for path in recent},
+        problem,
+        damaged,
+        min(unreadable.values(), default=""),
+    )
 
 
 def _objection(facts: CheckpointsAnswer, top: str, files: Files) -> str:
@@ -379,6 +407,9 @@ def _add_listed_save(status: RunStatus, listed: _Listed) -> None:
         safety = safety_of(files)
         status.newest, status.size_bytes = save, safety.size_bytes
         status.upload, status.copies = safety.store, safety.copies
+    if not files:  # its directory is private
+        status.is_known, status.is_private = False, status.is_private or status.newest is save
+        return
     if all(map(survives_node, files)):
         status.survives_node = status.survives_node or save
     if all(file.durable for file in files):

@@ -22,6 +22,8 @@ def headline(status: RunStatus) -> tuple[str, str]:
         return "no such directory or file", "yellow"
     if status.bad_pointer:
         return f"the job may not resume, {status.bad_pointer}", "yellow"
+    if status.is_private:
+        return "cannot tell, the files of the newest save cannot be listed", ""
     if status.newest is None:
         if status.is_file:
             return "at risk, the file is not complete", "yellow"
@@ -52,6 +54,9 @@ def headline(status: RunStatus) -> tuple[str, str]:
 
 def facts(status: RunStatus) -> Iterator[tuple[str, str]]:
     """Yields the lines of the summary, each a title and a text."""
+    if status.is_private:
+        yield "newest save", _save_text(status.newest)
+        return
     if status.newest is not None:
         title = "file" if status.is_file else "newest save"
         yield title, f"{_save_text(status.newest)}, {size_text(status.size_bytes)}"
@@ -86,7 +91,7 @@ def advice(status: RunStatus, run: RunDir, path: str, *, uploads_fail: bool) -> 
     if status.is_keeper_silent:
         yield "ckptfs has not judged the last saves yet, and a recovery may be pending: ask again"
     risk = status.risk_all_nodes
-    if status.newest is None:
+    if status.newest is None or status.is_private:
         return
     if status.is_job and status.has_store and not (risk and risk.is_newest_safe):
         yield JOB_RAM
