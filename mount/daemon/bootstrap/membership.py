@@ -311,7 +311,11 @@ async def fetch_authority_key(state: StateDir, members: list[Address]) -> None:
 def quorum_advice(state: StateDir, mountpoint: str, command: str, *, heals: bool = False) -> str:
     """Returns the remedy for a lost quorum. *command* recovers it on this node. *heals*: there is no need yet."""
     members = ", ".join(address.host for address in known_members(state.tls))
-    text = f"etcd has no quorum (its members: {members}): "
+    # A node cannot tell its own isolation from the loss of the others.
+    text = (
+        f"this node cannot reach most members of etcd ({members}); if the other nodes work, "
+        "only this one is cut off, so check its network; if not, etcd has no quorum: "
+    )
     if heals:
         return f"{text}the cluster heals itself in about two minutes, so you need not act; new jobs wait until then"
     text += "mount them again; if most are off for good, not just unreachable, run"
