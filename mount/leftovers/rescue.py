@@ -45,7 +45,12 @@ from mount.protocol.calls import ask_worker
 from mount.protocol.requests import UnsavedRequest
 from mount.system import disk_copy
 from mount.system.run_dir import ASIDE, RunDir, user_name
-from mount.system.shared_state import KERNEL_FILE, RESCUE_FILE, UPLOADED_FILE
+from mount.system.shared_state import (
+    KERNEL_FILE,
+    LEFT_FILE,
+    RESCUE_FILE,
+    UPLOADED_FILE,
+)
 from replicator.cluster.cluster_state import ClusterState, Identity, belongs_to_cluster
 from replicator.writeback.context import SnapshotSource, TransferContext
 from replicator.writeback.leftover_files import UNSAVED, LeftoverFiles, LeftVersion, folder_for
@@ -103,12 +108,18 @@ def free_stored(aside: RunDir, rescued: Collection[Path] = (), plan: str = _PLAN
             files = LeftoverFiles(aside.arena, index, store_of(aside, index))
             left = files.keep_only_unsaved(_policy_of(aside), rescued)
             folder = os.path.join(aside.mountpoint(), folder_for(first_owner(index)))
+            by_owner = _by_owner(index, left)
         if not left:
             discard_arena(aside)
             return ""
         command = shlex.join(["cp", "-RLT", str(aside.arena / UNSAVED), folder])
         if not active.read(aside).settings.durable:
             plan = "there is no store for them"
+        for note in aside.path.glob(LEFT_FILE.format("*")):
+            note.unlink()
+        for uid in by_owner.keys() - {os.getuid()}:
+            text = f"{_LOSS}, and has left {describe(by_owner[uid])}; {plan}; {_ask_for_them()}"
+            _tell(uid, aside.path / LEFT_FILE.format(uid), text)
         text = f"{describe(left)}; {plan}; to copy them yourself: {command}"
     except ERRORS as error:
         text = f"files that cannot be checked ({error})"
@@ -117,6 +128,29 @@ def free_stored(aside: RunDir, rescued: Collection[Path] = (), plan: str = _PLAN
         (aside.path / RESCUE_FILE).touch(mode=0o600)
         (aside.path / RESCUE_FILE).write_text(text, errors="replace")
     return text
+
+
+def _by_owner(index: Index, files: list[LeftVersion]) -> dict[int, list[LeftVersion]]:
+    """Returns the files of each user. The user of the mount has all."""
+    by_owner: dict[int, list[LeftVersion]] = {}
+    for contents in files:
+        attr = index.attr(contents.node)
+        for uid in {os.getuid(), attr.uid if attr else os.getuid()}:
+            by_owner.setdefault(uid, []).append(contents)
+    return by_owner
+
+
+def _ask_for_them() -> str:
+    return f"they are yours, so ask {user_name(os.getuid())} for them"
+
+
+def _tell(uid: int, note: Path, text: str) -> None:
+    """Adds a line to a note that only one user can read."""
+    with contextlib.suppress(OSError):
+        note.touch(mode=0o600)
+        with note.open("a", errors="replace") as file:
+            print(log_format.one_line(text), file=file)
+        os.chown(note, uid, -1)
 
 
 def _policy_of(aside: RunDir) -> Policy:
@@ -142,24 +176,16 @@ async def upload_aside(aside: RunDir, index: Index) -> tuple[list[LeftVersion], 
 
 def _upload_and_free(run: RunDir, aside: RunDir) -> None:
     """Raises one of ERRORS."""
-    by_owner: dict[int, list[LeftVersion]] = {}
     with opened(aside, locks=False) as index:  # a lock would keep its user from erasing it
         copied, url = trio.run(upload_aside, aside, index)
-        for contents in copied:
-            attr = index.attr(contents.node)
-            for uid in {os.getuid(), attr.uid if attr else os.getuid()}:
-                by_owner.setdefault(uid, []).append(contents)
+        by_owner = _by_owner(index, copied)
     for uid, files in by_owner.items():
         text = f"{_LOSS}, and had left {describe(files)}; the store has them now, in {url}"
         if uid == os.getuid():
             say_lasting(log, run, logging.WARNING, text)
         else:
-            text += f"; they are yours, so ask {user_name(os.getuid())} for them"
-        with contextlib.suppress(OSError):
-            (note := run.path / UPLOADED_FILE.format(uid)).touch(mode=0o600)
-            with note.open("a", errors="replace") as file:
-                print(log_format.one_line(text), file=file)
-            os.chown(note, uid, -1)
+            text += f"; {_ask_for_them()}"
+        _tell(uid, run.path / UPLOADED_FILE.format(uid), text)
     free_stored(
         aside, {path for one in copied for path in one.paths}, "rules keep them out of the store"
     )

@@ -12,7 +12,7 @@ from typing import Any
 
 from mount.daemon.supervision.signals import STOP_SIGNALS
 from mount.system import disk_copy, isolated
-from mount.system.shared_state import ASIDE, RESCUE_FILE
+from mount.system.shared_state import ASIDE, ASIDES_FILE, RESCUE_FILE
 
 log = logging.getLogger("ckptfs.supervisor")
 
@@ -35,8 +35,14 @@ class LeftoverCare:
         except OSError as error:
             log.error("cannot delete an outdated copy: %s; delete it before a reboot", error)
         disk_copy.record_top(self._run_dir)
-        notes = self._run_dir.parent.glob(f"{self._run_dir.name}{ASIDE}*/{RESCUE_FILE}")
-        if self._has_store and (any(notes) or os.path.exists(self._run_dir / disk_copy.MARK)):
+        notes = sorted(self._run_dir.parent.glob(f"{self._run_dir.name}{ASIDE}*/{RESCUE_FILE}"))
+        if notes:
+            with contextlib.suppress(OSError):
+                (names := self._run_dir / ASIDES_FILE).write_text(
+                    "/".join(one.parent.name for one in notes)
+                )
+                names.chmod(0o644)
+        if self._has_store and (notes or os.path.exists(self._run_dir / disk_copy.MARK)):
             self._start("mount.leftovers.rescue")
 
     def save(self, goes_on: Callable[[], bool]) -> None:

@@ -128,12 +128,13 @@ def test_old_members_with_a_quorum_of_their_own_follow(site):
 
 
 def test_a_node_that_has_lost_the_store_joins_the_new_cluster(site):
-    (a,) = site.start("a", "--config", write_rules(site))
+    (a,) = site.start("a", "--config", write_rules(site), "--mode", "755")
     save(a, "stored", "durable")
     (a.path / "unsaved.tmp").write_text("only in RAM")
+    os.chown(a.path / "unsaved.tmp", OWNER, OWNER)
     with open(a.path / "open", "wb", buffering=0) as file:
         send([a], signal.SIGSTOP)
-        (b,) = site.start("b", "--take-over")
+        (b,) = site.start("b", "--take-over", "--mode", "755")
         send([a], signal.SIGCONT)
         wait_until(
             lambda: len(b.mount.status()["cluster"]["members"]) == 2, "the return of node a", 0.5
@@ -148,6 +149,13 @@ def test_a_node_that_has_lost_the_store_joins_the_new_cluster(site):
         lambda: [w for w in a.mount.status().get("warnings", ()) if "lost the store" in w],
         "the warning",
     )
+
+    def status_of(uid):
+        return " ".join(as_user(a.mount, uid)("status", str(a.path))[1].split())
+
+    wait_until(lambda: "such as unsaved.tmp" in status_of(OWNER), "the owner's warning", 0.5)
+    assert "every closed file is uploaded" not in status_of(OWNER)
+    assert "unsaved.tmp" not in status_of(OWNER + 1)
     subprocess.run(re.search(r"to copy them yourself: (.*?);", warning)[1], shell=True, check=True)
     (rescued,) = b.path.glob("unsaved-*")
     assert [(path.name, path.read_text()) for path in rescued.iterdir()] == [
