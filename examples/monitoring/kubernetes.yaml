@@ -60,6 +60,17 @@ spec:
           annotations:
             summary: "{{ $labels.instance }} has a change that has not been uploaded for {{ $value | humanizeDuration }}"
             action: "run `ckptfs unsaved MOUNTPOINT` for the files and reasons; raise this threshold if your rules allow longer"
+        - alert: CkptfsRunNotDurable
+          expr: >-
+            time() - max by (job, run, user) (ckptfs_run_save_timestamp_seconds{save="durable"}) > 3600
+            and max by (job, run, user) (ckptfs_run_save_timestamp_seconds{save="newest"})
+            > max by (job, run, user) (ckptfs_run_save_timestamp_seconds{save="durable"})
+            and max by (job, run, user) (ckptfs_run_undurable_bytes) > 0
+          for: 30m
+          labels: {severity: warning}
+          annotations:
+            summary: "the store has no save of the last hour of run {{ $labels.run }} of {{ $labels.user }}, although it has saved since"
+            action: "run `ckptfs status MOUNTPOINT/RUN` for the reason; raise this threshold if your rules allow longer"
         - alert: CkptfsUnderReplicated
           expr: max by (job) (ckptfs_under_replicated_files) > 0
           for: 10m

@@ -12,6 +12,9 @@ CHOSEN = '{instance=~"$instance"}'
 STORE_SECONDS = f"rate(ckptfs_tier_request_seconds_bucket{CHOSEN}[5m])"
 RATE = "$__rate_interval"  # Grafana derives it from the scrape interval
 FIRING = 'ALERTS{alertname=~"Ckptfs.*", alertstate="firing"}'
+# Only the elected node has the runs, so the choice of nodes does not apply.
+RUN, BY_RUN = "{{run}} ({{user}})", "max by (run, user)"
+SAVE_TIME = BY_RUN + ' (ckptfs_run_save_timestamp_seconds{save="%s"})'
 WIDTH, HEIGHT = 8, 7
 SIZES = {"table": (24, 5), "stat": (3, 4)}
 
@@ -43,6 +46,33 @@ ROWS: list[tuple[str, list[tuple[str, str, list[tuple[str, str]], str]]]] = [
                 "none",
                 [("", f"count(ckptfs_etcd_up{CHOSEN} == 0) or vector(0)")],
                 "zero",
+            ),
+        ],
+    ),
+    (
+        "Runs",
+        [
+            *(
+                (
+                    f"Age of the {save} save",
+                    "s",
+                    [(RUN, f"time() - ({SAVE_TIME % save} > 0)")],
+                    "lines",
+                )
+                for save in ("newest", "safe", "durable")
+            ),
+            (
+                "Training that the store lacks",
+                "s",
+                [(RUN, f"{SAVE_TIME % 'newest'} - ({SAVE_TIME % 'durable'} > 0) > 0")],
+                "lines",
+            ),
+            ("RAM by run", "bytes", [(RUN, f"{BY_RUN} (ckptfs_run_memory_bytes)")], "lines"),
+            (
+                "To upload by run",
+                "bytes",
+                [(RUN, f"{BY_RUN} (ckptfs_run_undurable_bytes)")],
+                "lines",
             ),
         ],
     ),
@@ -261,6 +291,7 @@ ADVICE = {
     "Oldest change": "Rises until a rule allows the upload, or while the store does not accept it.",
     "Refused objects": "`ckptfs status MOUNTPOINT` shows why: credentials, a policy, or the name of the bucket.",
     "Offline nodes": "These nodes cannot reach etcd. Their calls wait until it is back.",
+    "Training that the store lacks": "From a run's durable save to its newest. See `ckptfs status MOUNTPOINT`.",
     "Disk failures": "`ckptfs status MOUNTPOINT` shows why. Without its disk, a node must fit new files into RAM.",
     "Blocked by a full cache": "Blocked writers get ENOSPC after a while. Delete old checkpoints.",
 }

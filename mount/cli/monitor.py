@@ -22,6 +22,7 @@ from rich.live import Live
 from rich.text import Text
 
 from fs.errors import CkptfsError
+from mount.cli.run_table import RUN_COLUMNS, SIZE_COLUMNS, run_remarks, run_rows, runs_of
 from mount.cli.status import NODE_COLUMNS, Lines, node_rows, report_lines, report_of
 from mount.console.output import (
     Duration,
@@ -48,6 +49,7 @@ from mount.system import run_dir
 from mount.system.run_dir import RunDir
 
 MAX_ROWS = 12
+RUNS_S = 5.0  # the table of runs is refreshed less often
 BAR_COLUMNS = 30
 PIPE_COLUMNS = 1000  # nothing is shortened
 MIN_NAME_COLUMNS = 24
@@ -60,10 +62,13 @@ class MountSnapshot(NamedTuple):
     status: dict[str, Any]
     nodes: dict[str, Any]
     unsafe: list[UnsavedReport]
+    runs: dict[str, Any]
 
     @classmethod
-    def take(cls, run: RunDir) -> MountSnapshot:
+    def take(cls, run: RunDir, before: MountSnapshot | None = None) -> MountSnapshot:
         status = report_of(run, TopRequest())
+        is_recent = before is not None and before.at_s // RUNS_S == time.monotonic() // RUNS_S
+        runs = before.runs if before is not None and is_recent else runs_of(run, status)
         nodes: dict[str, Any] = {}
         unsafe: list[UnsavedReport] = []
         try:
@@ -74,7 +79,7 @@ class MountSnapshot(NamedTuple):
                 unsafe = client.ask(run.control, UnsavedRequest()).unsaved
         except CkptfsError as error:
             status["error"] = str(error)
-        return cls(time.monotonic(), status, nodes, unsafe)
+        return cls(time.monotonic(), status, nodes, unsafe, runs)
 
     def sizes(self) -> dict[str, int]:
         """Returns the sizes of the files being saved, by path."""
@@ -135,6 +140,7 @@ def _summary(now: MountSnapshot, before: MountSnapshot | None) -> Lines:
         colour = "red" if share > 0.95 else "yellow" if share > 0.85 else "green"
         yield f"{text}, {count_text(status['files'], 'file')}", colour
     yield from report_lines(status)
+    yield from ((text, "") for text in run_remarks(now.runs))
     if "saving" in status and before is not None:
         yield _rates(now, before), ""
 
@@ -185,6 +191,7 @@ def _tables(
         unsafe.append([report.key, *size_and_age, report.state, report.reason])
     label = "not durable yet" if now.status["durable"] else "on too few nodes"
     return [
+        ((*RUN_COLUMNS, ""), [[*row, ""] for row in run_rows(now.runs)], SIZE_COLUMNS),
         (NODE_COLUMNS, list(node_rows(now.nodes)), (3, 4, 5)),
         (("being saved", "so far", "rate", "for", ""), saving, (1, 2, 3)),
         (("being uploaded", "sent", "of", "", ""), uploading, (1, 2)),
@@ -204,7 +211,7 @@ def _tables(
 )
 @click.option("--once", is_flag=True, help="Print the current state and exit.")
 def top(mountpoint: str, interval_s: float, once: bool) -> None:
-    """Show nodes, saves in progress and files that wait for copies, refreshed live. Press q to quit.
+    """Show runs, nodes, saves in progress and files that wait for copies, refreshed live. Press q to quit.
 
     MOUNTPOINT defaults to the only mount. In scripts use `ckptfs status --json`; for monitoring use /metrics.
 
@@ -221,7 +228,7 @@ def top(mountpoint: str, interval_s: float, once: bool) -> None:
     with Live(console=screen, screen=True, auto_refresh=False) as live, _keyboard() as keys:
         try:
             while True:
-                now = MountSnapshot.take(run)
+                now = MountSnapshot.take(run, before)
                 shown = Text("ckptfs top: press q to quit\n", overflow="fold")
                 for line, colour in render(now, before, screen.width):
                     shown.append(f"{plain_text(line)}\n", style=colour or None)

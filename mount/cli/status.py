@@ -19,6 +19,7 @@ import msgspec
 
 from fs import presence
 from fs.errors import CkptfsError
+from mount.cli.run_table import RUN_COLUMNS, SIZE_COLUMNS, run_remarks, run_rows, runs_of
 from mount.console.output import (
     JOB_RAM,
     LISTED,
@@ -29,6 +30,7 @@ from mount.console.output import (
     json_option,
     outage_text,
     print_json,
+    print_table,
     say,
     say_warnings,
     say_wrapped,
@@ -45,7 +47,7 @@ from mount.protocol.calls import ask_worker
 from mount.protocol.requests import StatusRequest, TopRequest
 from mount.system import mounts, run_dir
 from mount.system.exit_status import EXIT_NO_MOUNT
-from mount.system.shared_state import AGENT_FILE, RESCUE_FILE, UPLOADED_FILE
+from mount.system.shared_state import AGENT_FILE, ASIDES_FILE, LEFT_FILE, RESCUE_FILE, UPLOADED_FILE
 
 if TYPE_CHECKING:
     from mount.cli.checkpoints.run_status import RunStatus
@@ -69,7 +71,7 @@ PLAIN_REASONS = {
 }
 
 
-@click.command(short_help="Say whether a run is safe, or show mounts and their problems.")
+@click.command(short_help="Say whether a run is safe, or show mounts and all their runs.")
 @click.argument("mountpoint", metavar="[PATH]", required=False, type=UncheckedPath())
 @click.option(
     "-v", "--verbose", is_flag=True, help="Also show the I/O path and the checks of memory."
@@ -83,10 +85,10 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
     the keys of the mount. If the job saves into the mountpoint itself, write MOUNTPOINT/. for the run. A run is
     safe only if each file below it is.
 
-    For a file: how safe it is. For a mountpoint: that mount. Without PATH: all mounts. For a directory store without a
-    mount, or s3://BUCKET/PATH: its newest save, and the last heartbeat of its job. For a directory above such
-    directory stores: one line for each. In a cluster, FILES counts the files that this node has seen so far, so it
-    differs between nodes.
+    For a file: how safe it is. For a mountpoint: that mount and all its runs, the most endangered first. Without PATH:
+    all mounts. For a directory store without a mount, or s3://BUCKET/PATH: its newest save, and the last heartbeat of
+    its job. For a directory above such directory stores: one line for each. In a cluster, FILES counts the files that
+    this node has seen so far, so it differs between nodes.
 
     Exit status 3: not mounted, or its supervisor has died. Otherwise 0, also if a run is at risk; scripts can use
     `ckptfs wait`.
@@ -106,6 +108,8 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
         is_mounted, found = report["state"] == "mounted", None
         if relative and is_mounted and "error" not in report:
             found = _examine_run(mountpoint, has_store=bool(report.get("durable")))
+        if not relative:
+            report |= runs_of(run, report, confirms=True)
         if as_json:
             print_json(report | ({} if found is None else {"run": msgspec.to_builtins(found)}))
         elif found is None:
@@ -117,6 +121,8 @@ def status(mountpoint: str | None, verbose: bool, as_json: bool) -> int:
         return 0 if is_mounted else EXIT_NO_MOUNT
     runs, others = run_dir.all_mounts()
     reports = [report_of(run, StatusRequest(confirms=True)) for run in runs]
+    for run, report in zip(runs, reports, strict=True):
+        report |= runs_of(run, report, confirms=True)
     if as_json:
         print_json({"mounts": reports, "of_others": others})
         return 0
@@ -262,6 +268,7 @@ def _print_status(reports: list[dict[str, Any]], *, verbose: bool) -> None:
         for report in reports:
             for text, colour in report_lines(report, verbose=verbose):
                 say_wrapped(f"{report['name']}: {text}", colour)
+            _print_runs(report)
         return
     for report, row in zip(reports, rows, strict=True):
         if report is not reports[0]:
@@ -271,6 +278,15 @@ def _print_status(reports: list[dict[str, Any]], *, verbose: bool) -> None:
                 say(f"{column:<12}{value}")
         for text, colour in report_lines(report, verbose=verbose):
             say_wrapped(text, colour)
+        _print_runs(report)
+
+
+def _print_runs(report: dict[str, Any]) -> None:
+    if rows := run_rows(report):
+        say("")
+        print_table(RUN_COLUMNS, rows, right=SIZE_COLUMNS, heading="run")
+    for text in run_remarks(report):
+        say_wrapped(text)
 
 
 def report_of(
@@ -301,16 +317,28 @@ def report_of(
         report["error"] = str(error)
     if (agent := agent_report(run)) is not None:
         report["bootstrap"] = agent
-    if notes := list(_notes_of_asides(run)):
+    left = list(_notes_of_asides(run))
+    if left and report.get("durable"):
+        report["durable"]["has_files_aside"] = True
+    if notes := [*left, *_notes_of_uploads(run)]:
         report["warnings"] = [*report.get("warnings", ()), *notes]
     return report
 
 
 def _notes_of_asides(run: run_dir.RunDir) -> Iterator[str]:
-    """Yields what has become of the files that the node has set aside, as far as it concerns this user."""
-    for note in sorted(run.path.parent.glob(f"{run.name}{run_dir.ASIDE}*/{RESCUE_FILE}")):
+    """Yields warnings about this user's files that the node has set aside, and that the store lacks."""
+    base = run.path.parent
+    notes = sorted(base.glob(f"{run.name}{run_dir.ASIDE}*/{RESCUE_FILE}"))
+    with contextlib.suppress(OSError):
+        names = (run.path / ASIDES_FILE).read_text().split("/")
+        notes += [base / name / LEFT_FILE.format(os.getuid()) for name in names]
+    for note in notes:
         with contextlib.suppress(OSError):  # it is private
-            yield note.read_text()
+            yield note.read_text().strip()
+
+
+def _notes_of_uploads(run: run_dir.RunDir) -> Iterator[str]:
+    """Yields where in the store such files are now."""
     with contextlib.suppress(OSError):
         note = run.path / UPLOADED_FILE.format(os.getuid())
         if time.time() < note.stat().st_mtime + UPLOADED_NOTE_S:
@@ -388,6 +416,8 @@ def _durable_lines(durable: dict[str, Any], *, verbose: bool) -> Lines:
     if durable["skipped_files"]:
         skipped = skipped_text(durable["skipped_files"], durable["skipped_bytes"])
     summary = f"every {'other ' if skipped else ''}closed file is uploaded"
+    if durable.get("has_files_aside"):
+        summary = "nothing waits in the mount, but files that were set aside are not uploaded"
     missing = ""
     if missing_files := durable.get("missing_files"):
         files = count_text(missing_files, "file", "is")

@@ -4,7 +4,7 @@ Invariants:
 - Collecting takes no longer than `ckptfs status`.
 - Counters restart at 0 with each worker, which Prometheus handles.
 - Metrics that do not apply to a mount (no object store, no cluster) are left out.
-- Labels have few values; paths are never labels.
+- Labels have few values. Only those of runs have paths: at most `MAX_RUNS`, which every user may list.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import trio
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -24,6 +25,7 @@ from prometheus_client.core import (
 from fs.errors import FAILURES
 from fs.storage.request_metrics import Histogram, MeteredStore
 from mount import VERSION
+from mount.node.elected.runs import STEP_S, all_runs
 from mount.node.node import Node
 from mount.node.reports.status import (
     ClusterStatus,
@@ -33,6 +35,12 @@ from mount.node.reports.status import (
     disk_status,
     store_status,
 )
+from mount.protocol.permissions import HIDDEN, Caller, caller
+from mount.protocol.runs import RunReport
+
+MAX_RUNS = 200
+HIDDEN_RUNS, OTHER_RUNS = "(hidden)", "(other)"
+ANYBODY = Caller(-1)
 
 # Each line of these tables consists of the name of a metric, the field with its value, and the help text.
 _MOUNT = """
@@ -145,6 +153,15 @@ class Metrics:
         self._node = node
         self._run_dir = run_dir
         self._vfs = node.vfs
+        self._runs: list[RunReport] = []
+
+    async def refresh(self) -> None:
+        """Reads the runs for the next `collect`. In a cluster, only the elected node has them."""
+        keeper, runs = self._node.keeper, []
+        if keeper is not None and keeper.book.is_open:
+            with caller.set(ANYBODY), trio.move_on_after(2 * STEP_S):
+                runs = (await all_runs(self._node, confirms=False)).runs
+        self._runs = runs
 
     def collect(self) -> Iterator[Metric]:
         """Yields all metrics with their current values."""
@@ -152,6 +169,8 @@ class Metrics:
         durable = store_status(node)
         cluster = None if node.cluster is None else cluster_status(node, node.cluster)
         yield from self._mount(durable, cluster)
+        if node.keeper is not None:
+            yield from _run_metrics(self._runs, has_store=store is not None)
         if (disk := disk_status(node)) is not None:
             yield from _metrics(_DISK, {**disk, "is_up": not disk["problem"]})
             sizes = {"used": disk["used_bytes"], "free": disk["free_bytes"]}
@@ -243,6 +262,29 @@ class Metrics:
         else:
             return by_state | {"local": closed}
         return by_state | {"unsafe": unsafe, "safe": closed - unsafe}
+
+
+def _run_metrics(runs: list[RunReport], *, has_store: bool) -> Iterator[Metric]:
+    """Yields the metrics of *runs*, the most endangered first. A group has the saves of its first run."""
+    groups: dict[tuple[str, str], list[RunReport]] = {}
+    for run in runs:
+        labels = HIDDEN_RUNS if run.run == HIDDEN else run.run, run.user
+        has_room = labels in groups or len(groups) < MAX_RUNS
+        groups.setdefault(labels if has_room else (OTHER_RUNS, ""), []).append(run)
+    text = "Time of the newest save of a run, the newest safe one (it survives a node) and the durable one; 0: none."
+    names = ["run", "user"]
+    times = GaugeMetricFamily("ckptfs_run_save_timestamp_seconds", text, labels=[*names, "save"])
+    text = "RAM of the files of a run, on all nodes."
+    memory = GaugeMetricFamily("ckptfs_run_memory_bytes", text, labels=names)
+    text = "Bytes of a run not yet uploaded to the store, without those that rules exclude."
+    pending = GaugeMetricFamily("ckptfs_run_undurable_bytes", text, labels=names)
+    for labels, group in groups.items():
+        saves = {"newest": group[0].newest, "safe": group[0].survives_node}
+        for kind, save in (saves | {"durable": group[0].in_store} if has_store else saves).items():
+            times.add_metric([*labels, kind], save.saved_ns / 1e9 if save else 0)
+        memory.add_metric(labels, sum(run.memory_bytes or 0 for run in group))
+        pending.add_metric(labels, sum(run.pending_bytes for run in group))
+    yield from (times, memory, pending) if has_store else (times, memory)
 
 
 def _store_requests(store: MeteredStore) -> Iterator[Metric]:

@@ -49,7 +49,8 @@ class MetricsServer:
         self._port_file = run_dir / PORT_FILE
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
-        self._registry.register(Metrics(node, run_dir))
+        self._metrics = Metrics(node, run_dir)
+        self._registry.register(self._metrics)
         self._connections: dict[trio.CancelScope, None] = {}  # oldest first
         self._text = b""
         self._gathering = trio.Lock()
@@ -144,6 +145,7 @@ class MetricsServer:
         async with self._gathering:
             if self._gathered_s < requested_s:
                 await trio.sleep_until(self._rest_until_s)
+                await self._metrics.refresh()
                 self._gathered_s = trio.current_time()
                 self._text = generate_latest(self._registry)
                 now_s = trio.current_time()

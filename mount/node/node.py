@@ -43,6 +43,7 @@ from mount.node.uploads import Uploads
 from mount.protocol.errors import Unsupported
 from replicator.saves.keeper import Keeper
 from replicator.saves.local_site import LocalSite
+from replicator.writeback.manifests.idle_series import IdleSeriesTable
 from replicator.writeback.others.arrivals import Arrivals
 from replicator.writeback.others.bucket_watch import BucketWatch
 from replicator.writeback.others.covered_watch import CoveredWatch
@@ -64,7 +65,7 @@ class Node:
     """The parts of a worker. Call `recover`, then `core.kernel.connect`, then `start`.
 
     - `cache`: None if files have no copies elsewhere, and there is no local disk.
-    - `store`: the object store, or None. `uploads`, `arrivals`: None without one, and on a read-only mount.
+    - `store`, `idle_series`: None without an object store. `uploads`, `arrivals`: also None on a read-only mount.
     - `store_watch`: None like `uploads`. `store_looks`: also None for a directory that the mount does not cover.
     - `bucket`: the catalog of a single mount with an object store.
     - `keeper`, `historian`: None if the mount keeps no checkpoints. In a cluster, they run only on the elected node.
@@ -76,6 +77,7 @@ class Node:
     def __init__(self, resources: Resources, access: ClusterAccess | None, cycles: Cycles) -> None:
         self.core = core = Core(resources, cycles, 0 if access is None else access.identity.number)
         self.store = resources.store if resources.claim is None else resources.claim.store
+        self.idle_series = None if resources.store is None else IdleSeriesTable(resources.store)
         self.metrics_url = ""
         self.cache: Cache | None = None
         self.uploads: Uploads | None = None

@@ -16,6 +16,7 @@ from mount.protocol import requests
 from mount.protocol.answers import Answer
 from mount.protocol.history import HistoryRequest
 from mount.protocol.requests import Request
+from mount.protocol.runs import RunsRequest
 
 ANSWER_S = 60.0  # then another node may have been elected
 RESTORE_S = 86_400.0  # creates all names of a checkpoint
@@ -64,6 +65,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.ConfirmRequest: Command(_EVERYBODY, Role.PUBLISHER, ACCEPT_S),
     requests.WaitRequest: Command(_EVERYBODY, Role.PUBLISHER),
     HistoryRequest: Command(_EVERYBODY, Role.KEEPER),
+    RunsRequest: Command(_EVERYBODY, Role.KEEPER),
     requests.PrefetchRequest: Command(_OWNERS),
     requests.PersistRequest: Command(_OWNERS, Role.PUBLISHER),
     requests.RetainedRequest: Command(_OWNERS, Role.PUBLISHER),

@@ -28,6 +28,12 @@ pytestmark = [
     ),
 ]
 
+RUN = "run='sft', user='alice'"
+NEWEST, DURABLE = (
+    f"ckptfs_run_save_timestamp_seconds{{{RUN}, save='{save}'}}" for save in ("newest", "durable")
+)
+PENDING = f"ckptfs_run_undurable_bytes{{{RUN}}}"
+
 # Metrics of one healthy node, one sample per minute. Its arena is half full.
 HEALTHY = {
     "up": "1x130",
@@ -39,6 +45,9 @@ HEALTHY = {
     "ckptfs_tier_alarms": "0x130",
     "ckptfs_undurable_oldest_seconds": "0+10x130",
     "ckptfs_undurable_changes": "3x130",
+    NEWEST: "600+60x130",
+    DURABLE: "0+60x130",
+    PENDING: "5x130",
     "ckptfs_under_replicated_files": "0x130",
     "ckptfs_damaged_files": "0x130",
     "ckptfs_checksum_failures_total": "2x130",
@@ -68,6 +77,7 @@ CASES = {
     "CkptfsSafeCheckpointFreed": {"ckptfs_missing_ram_bytes": "0x120 5000000x10"},
     "CkptfsTierRefuses": {"ckptfs_tier_alarms": "0x120 1x10"},
     "CkptfsUndurableForLong": {"ckptfs_undurable_oldest_seconds": "0+60x130"},
+    "CkptfsRunNotDurable": {DURABLE: "60x130"},
     "CkptfsUnderReplicated": {"ckptfs_under_replicated_files": "5x130"},
     "CkptfsDamagedFiles": {"ckptfs_damaged_files": "1x130"},
     "CkptfsChecksumFailures": {"ckptfs_checksum_failures_total": "2x100 3x30"},
@@ -160,6 +170,10 @@ def test_every_alert_has_a_test_case() -> None:
 @pytest.mark.slow
 def test_each_alert_fires_only_in_its_case(tmp_path: Path) -> None:
     cases = [as_case({}, [])] + [as_case(changed, [name]) for name, changed in CASES.items()]
+    # a run that has ended, and one that a rule keeps out of the store
+    cases += [
+        as_case({DURABLE: "60x130"} | one, []) for one in ({NEWEST: "60x130"}, {PENDING: "0x130"})
+    ]
     # a full mount without object store and cluster
     local = {
         "ckptfs_arena_bytes{state='free'}": "2x130",

@@ -18,6 +18,7 @@ from mount.control.handlers import (
 )
 from mount.node.commands.job import Job
 from mount.node.elected.history import do_history
+from mount.node.elected.runs import do_runs
 from mount.node.node import Node
 from mount.protocol import requests
 from mount.protocol.answers import Answer
@@ -25,11 +26,13 @@ from mount.protocol.history import HistoryRequest
 from mount.protocol.requests import (
     Request,
 )
+from mount.protocol.runs import RunsRequest
 
 HANDLERS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer]]] = {
     requests.StatusRequest: queries.do_status,
     requests.TopRequest: queries.do_top,
     HistoryRequest: do_history,
+    RunsRequest: do_runs,
     requests.ConfirmRequest: queries.do_confirm,
     requests.LsRequest: queries.do_ls,
     requests.AccessRequest: access_log.do_access,

@@ -159,7 +159,7 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
         answer.lacking_rank += entries if save.verdict.is_of_rank else []
     for each in series if request.with_tiers else ():
         if written := [save for save in each.history.saves if save.written]:
-            answer.kept.append(await _kept_saves(node, each, written))
+            answer.kept.append(await kept_saves(node, each, written))
     if request.with_tiers:
         broken = itertools.starmap(DoubtedFile, keeper.refusals.doubts(series))
         below = (one for one in broken if not key or one.key.startswith(key + "/"))
@@ -167,7 +167,9 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
     return answer
 
 
-async def _kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> KeptSaves:
+async def kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> KeptSaves:
+    """Returns the saves of a series that are safe now. *saves*: all that have files."""
+
     def is_uploaded(file: SavedFile) -> bool:
         ino, uploads = node.core.index.node_ids.node(file.ino), node.uploads
         return uploads is not None and not uploads.schedule.is_excluded(file.key, ino)

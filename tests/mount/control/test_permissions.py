@@ -3,7 +3,9 @@
 import contextlib
 import importlib
 import io
+import json
 import os
+import re
 import socket
 import stat
 import threading
@@ -24,6 +26,7 @@ from tests.fs.posix.lib import in_child
 from tests.mount.control.lib import request_of
 from tests.support.disk import Disk, MakeMount
 from tests.support.harness import Mount
+from tests.support.scrape import Scrape
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -189,3 +192,43 @@ def test_names_of_lost_files_are_hidden_from_other_users(shared: tuple[Mount, Di
     assert "lost files: 1" in output
     assert "secret" not in output
     (mount.path / "secret/step_1/model.pt").unlink()
+
+
+@pytest.mark.parametrize(
+    ("private", "answer"),
+    [
+        ("step_2/model.pt", "the store has the newest save, but ckptfs cannot tell"),
+        ("last.ckpt", "the store has the newest save, but ckptfs cannot tell"),
+        ("step_2", "cannot tell, the files of the newest save cannot be listed"),
+    ],
+)
+def test_a_save_that_cannot_be_read_is_not_called_incomplete(shared, private, answer):
+    mount, _ = shared
+    run, bob = mount.path / "run", as_user(mount, BOB)
+    newest = run / ("last.ckpt" if private == "last.ckpt" else "step_2/model.pt")
+    newest.parent.mkdir(exist_ok=True)
+    newest.write_bytes(archive())
+    os.utime(run / "step_1/model.pt", (60, 60))
+    (run / private).chmod(0o700)
+    mount.cli("wait", str(mount.path))
+    text = " ".join(bob("status", str(run))[1].split())
+    assert answer in text and "is not complete" not in text and "no complete" not in text
+    assert "this node only" not in bob("ls", str(run))[1]
+    assert '"complete": false' not in bob("ls", "--json", str(run))[1]
+
+
+def test_all_runs_are_shown_without_the_names_that_modes_hide(shared):
+    mount, _ = shared
+    mount.cli("wait", str(mount.path))
+    report = json.loads(mount.cli("status", "--json", str(mount.path)).stdout)
+    assert {(run["run"], run["uid"], run["in_store"]["name"]) for run in report["runs"]} == {
+        (name, ALICE, "step_1") for name in ("run", "team", "secret")
+    }
+    for command in (("status",), ("top", "--once")):
+        _, text = as_user(mount, BOB, (TEAM,))(*command, str(mount.path))
+        assert re.search(rf"^team +{ALICE}( +step_1 \(\w+\)){{3}} ", text, re.MULTILINE), text
+        assert "secret" not in text and "you may not list: 1" in text
+    scrape = Scrape.of(mount)
+    assert "secret" not in scrape.text and 'run="team"' not in scrape.text
+    for name in ("run", "(hidden)"):
+        assert scrape.value("ckptfs_run_memory_bytes", run=name, user=str(ALICE))
