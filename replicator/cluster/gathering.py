@@ -6,6 +6,7 @@ Invariants:
 - The first `PROMPT_DELIVERIES` after a quiet time are not delayed, and neither is a backlog. A large file may count
   as several.
 - A change waits for at most `MAX_DELAY_S`, and an urgent one for `GATHER_S`.
+- No change is delayed for `GATHER_S` after a caller has waited for one. A series of fsyncs is then no burst.
 """
 
 import contextlib
@@ -34,13 +35,15 @@ class Gathering:
         self._is_urgent = is_urgent
         self._full_s = -math.inf  # when the bucket is full again
         self._hurrying = 0
+        self._hurried_s = -math.inf
         self._pause = trio.CancelScope()
 
     async def gather(self, arrived: list[Kv], poll: Callable[[], list[Kv]]) -> None:
         """Returns when changes are to be delivered: see replicator.cluster.etcd.Gather."""
-        if self._hurrying or len(arrived) >= DELIVERED_AT_ONCE:
-            return
         now_s = trio.current_time()
+        is_awaited = self._hurrying or now_s < self._hurried_s + GATHER_S
+        if is_awaited or len(arrived) >= DELIVERED_AT_ONCE:
+            return
         is_due = any(map(self._is_urgent, arrived))
         self._full_s = max(self._full_s, now_s) + GATHER_S * (self._urgent_tokens if is_due else 1)
         if self._full_s - now_s < (PROMPT_DELIVERIES + 0.5) * GATHER_S:
@@ -64,3 +67,4 @@ class Gathering:
             yield
         finally:
             self._hurrying -= 1
+            self._hurried_s = trio.current_time()

@@ -75,3 +75,11 @@ def test_urgent_changes_backlogs_and_waiters_end_the_delay():
 def test_large_files_are_gathered_sooner_and_briefly():
     delivered = deliveries(times_s := burst(16), gathering=Gathering(lambda _: True, LARGE_TOKENS))
     assert delivered == pytest.approx(times_s[:2] + [times_s[2] + GATHER_S] * 14)
+
+
+def test_changes_just_after_a_waiter_are_not_delayed():
+    times_s = burst(256)
+    delivered = dict(zip(times_s, deliveries(times_s, hurried_s=0.5), strict=True))
+    prompt = [at_s for at_s in times_s if 0.5 <= at_s < 0.5 + 2 * GATHER_S]
+    assert [delivered[at_s] for at_s in prompt] == pytest.approx(prompt)
+    assert delivered[times_s[200]] > 1
