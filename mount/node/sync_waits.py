@@ -119,8 +119,10 @@ class SyncWaits:
         if self._cluster is None or not self._has_other_node(attr.ino):
             return self._uploads is not None and self._uploads.schedule.uploads_synced(attr.ino)
         locations, arena = self._cluster.replicas.locations, self._cluster.names.metadata.me.arena
-        if (record := locations.record(attr.ino)) is None or record.version != attr.version:
-            return True
+        if (record := locations.record(attr.ino)) is None:
+            return False
+        if record.version < attr.version:
+            return True  # a log, whose close is published later
         has_replica = bool(locations.copies(record) & (locations.arenas().keys() - {arena}))
         return record.writer == arena and record.size > 0 and not has_replica
 

@@ -124,14 +124,20 @@ class SyncedCopies:
             await copier.await_attempt(number)
         if record.size > WHOLE_BYTES:
             self._log_copier.note_fsync(record)
+        if self._has_replica(request):
+            return  # without the turn of the event loop that the lock takes
         async with self._log_copier.lock(number):
             if not self._has(request):
                 await self._patch(request, record)
 
+    def _has_replica(self, request: CopySynced) -> bool:
+        attr = self._inodes.index.attr_by_number(request.ino)
+        return attr is not None and bool(attr.cached) and attr.version >= request.version
+
     def _has(self, request: CopySynced) -> bool:
-        attr, copy = self._inodes.index.attr_by_number(request.ino), self._previous.get(request.ino)
-        if attr is not None and attr.cached and attr.version >= request.version:
+        if self._has_replica(request):
             return True
+        copy = self._previous.get(request.ino)
         return copy is not None and copy.version >= synced_label(request.version)
 
     async def _patch(self, request: CopySynced, record: Record) -> None:

@@ -8,6 +8,7 @@ import trio
 
 from fs.types import Change, Op
 from tests.support.virtual.cluster import run
+from tests.support.virtual.network import PEERS
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
@@ -70,5 +71,18 @@ def test_a_copy_gets_cached_attributes_without_a_store(nodes):
         assert ino in vfs._moves.copied
         await cluster.sleep(10)
         assert not vfs.is_unstored_copy(await node.stat("copy"))
+
+    run(story)
+
+
+def test_a_copy_is_watched_until_it_has_a_replica():
+    async def story(cluster):
+        node, _ = await cluster.add(), await cluster.add()
+        node.cut(PEERS)
+        await Process(node).write("copy", WEIGHTS)
+        vfs, ino = node.parts.vfs, (await node.stat("copy")).ino
+        vfs._moves.copied[ino] = None  # as after `cp -a`, which does not wait
+        await cluster.sleep(10)
+        assert vfs.is_unstored_copy(await node.stat("copy"))
 
     run(story)
