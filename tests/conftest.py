@@ -398,4 +398,4 @@ def _forced_cuts(monkeypatch):
     """Publishers in this process wait for no pause, as when RAM is full. So the store can get half a save."""
     from replicator.writeback.cutting.cuts import CutChoice, Cuts
 
-    monkeypatch.setattr(Cuts, "choose", lambda self, name: CutChoice(is_forced=True))
+    monkeypatch.setattr(Cuts, "_choose_by", lambda self, name, signs: CutChoice(is_forced=True))

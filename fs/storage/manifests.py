@@ -93,6 +93,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     outputs: tuple[str, ...] = ()  # only in marks: listed files that have proved to be outputs
     doubt: str = ""
     beside: tuple[str, ...] = ()  # saved with it outside its series (replicator.saves.proofs)
+    # after forced cuts: the series that are saved with it, and how far apart their times may be
+    in_step: tuple[tuple[str, _Number], ...] = ()
 
     def __post_init__(self) -> None:
         if not all(file.path.startswith(self.homes) for file in self.files):

@@ -14,6 +14,7 @@ from fs.checkpoints.learning import is_named_like_state
 from fs.checkpoints.names import is_best, without_ranks
 from fs.checkpoints.records import SavedFile, WholeSave, replace
 from fs.checkpoints.save import DELETED, UNSEEN, Save
+from fs.checkpoints.saves import REMEMBERED
 from fs.checkpoints.vocabulary import is_named_like_marker
 from fs.metadata.paths import directory_of
 from fs.storage.manifests import Manifest
@@ -25,8 +26,12 @@ from replicator.saves.evidence.late_parts import other_parts
 from replicator.saves.site import Names, StoreSide
 
 MAX_BESIDE = SAMPLES = 64
+MAX_IN_STEP = 8
 UNFINISHED = "its job may still add files"
 INTERRUPTED = "its writer has died, and nothing shows that it had finished"
+HALF_UPLOADED = (
+    "it was uploaded in the middle of a save, and the job's other weights may be of another step"
+)
 
 
 class Proofs:
@@ -171,7 +176,27 @@ class Proofs:
                 needed.add(file.path)
         for directory in sorted(set(map(directory_of, needed))):
             needed -= {entry.key for entry in await self._names.entries(directory)}
-        return min(needed) + DELETED if needed else manifest.doubt
+        if needed:
+            return min(needed) + DELETED
+        return manifest.doubt or await self._doubt_about_other_series(manifest)
+
+    async def _doubt_about_other_series(self, manifest: Manifest) -> str:
+        """Returns a doubt unless the store has disc/ of the same save as gen/, and of no later one."""
+        for name, margin_ns in manifest.in_step:
+            other = await self._store.manifest_of(name) if self._store is not None else None
+            if other is None or abs(other.saved_ns - manifest.saved_ns) > margin_ns:
+                return HALF_UPLOADED
+            for directory in other.homes:
+                weights = [one for one in await self._names.entries(directory) if one.is_data]
+                for file in await self._names.complete(weights):
+                    place = self._book.locate(file.key)
+                    if (
+                        place
+                        and place.series == name
+                        and file.mtime_ns > other.saved_ns + margin_ns
+                    ):
+                        return HALF_UPLOADED
+        return ""
 
 
 def _state_out_of_step(writer: Writer, weights: str) -> str:
@@ -214,6 +239,28 @@ def files_beside(book: SeriesBook, series: KeptSeries, checkpoint: WholeSave) ->
         return _may_be_needed(key) or (group is not None and group.label == checkpoint.label)
 
     return tuple(itertools.islice(filter(is_needed, keys), MAX_BESIDE))
+
+
+def series_in_step(book: SeriesBook, series: KeptSeries) -> tuple[tuple[str, int], ...]:
+    """Returns the series that came with the saves before the last, with a margin, if a cut may come between them."""
+    saves = [save for save in series.history.saves if save.data()][-3:]
+    if len(saves) < 2 or not series.lacks_pauses:
+        return ()
+    margin_ns = min(new.saved_ns - old.saved_ns for old, new in itertools.pairwise(saves)) // 2
+    uid = saves[-1].data()[0].uid
+
+    def has_come_with(save: Save, other: KeptSeries) -> bool:
+        recent = other.history.saves[-2 * REMEMBERED :]
+        near = (one for one in recent if abs(one.saved_ns - save.saved_ns) < margin_ns)
+        files = (file for one in near for file in one.data()[:1] if file.uid == uid)
+        return any(not any(map(is_best, file.key.split("/"))) for file in files)
+
+    names = (
+        (name, margin_ns)
+        for name, other in book.series.items()
+        if other is not series and all(has_come_with(save, other) for save in saves[:-1])
+    )
+    return tuple(itertools.islice(names, MAX_IN_STEP))
 
 
 def _may_be_needed(key: str) -> bool:

@@ -49,7 +49,7 @@ from replicator.saves.evidence.begun_saves import files_without_weights
 from replicator.saves.evidence.companions import fixed_companions
 from replicator.saves.evidence.habits import MAX_LESSONS
 from replicator.saves.evidence.parts import conclude_upload, older_part, parts_of
-from replicator.saves.proofs import files_beside
+from replicator.saves.proofs import files_beside, series_in_step
 from replicator.saves.site import Names
 from replicator.writeback.context import TransferContext
 from replicator.writeback.manifests.found_saves import FoundSaves
@@ -205,6 +205,7 @@ class SafeStore(StoreTargets):
         named = (
             *manifest.homes,
             *map(directory_of, manifest.rotated + manifest.companions + manifest.beside),
+            *(directory_of(name) for name, _ in manifest.in_step),
         )
         paths = {path for key in named for path in paths_above(key) if path}
         texts = [file for file in (*manifest.files, *manifest.pointers) if file.text]
@@ -258,6 +259,7 @@ class SafeStore(StoreTargets):
             habit=checkpoint.habit,
             doubt=checkpoint.doubt,
             beside=files_beside(self._book, series, checkpoint),
+            in_step=series_in_step(self._book, series),
             companions=fixed_companions(self._book, record),
         )
 

@@ -85,11 +85,16 @@ def test_parts_are_of_one_save_wherever_their_upload_ends(name, pause_s):
     assert outcomes[:2] == [True, False] and outcomes[-1]
 
 
-@pytest.mark.parametrize("words", ["step_#/w.pt 1s ema/w.pt", "gen/step_#.pt 1s disc/step_#.pt"])
-@pytest.mark.long
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="the manifest does not name the series that is due"
+@pytest.mark.parametrize(
+    "words",
+    [
+        "step_#/w.pt 1s ema/w.pt",
+        "ema/w.pt 1s step_#/w.pt",
+        "gen/step_#.pt 1s disc/step_#.pt",
+        "gen/step_#/w.pt 1s 1:disc/step_#/w.pt",
+    ],
 )
+@pytest.mark.long
 @pytest.mark.usefixtures("_forced_cuts")
 def test_a_save_that_lacks_another_series_is_not_called_safe(words):
     calls, outcomes = [], []
