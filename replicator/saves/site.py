@@ -71,12 +71,14 @@ class Names(Protocol):
     async def remove_tree(self, directory: str) -> None: ...
 
 
-async def files_below(names: Names, directory: str) -> list[SavedFile]:
-    """Returns the files in a directory and below it. It stops above MAX_FILES."""
+async def files_below(names: Names, directory: str, *, with_empty: bool = False) -> list[SavedFile]:
+    """Returns the files at and below a directory, and maybe the directories without entries. Stops above MAX_FILES."""
     files: list[SavedFile] = []
     directories = [directory]
     while directories and len(files) <= MAX_FILES:
-        entries = await names.entries(directories.pop())
+        entries = await names.entries(key := directories.pop())
+        if with_empty and not entries:
+            files += await names.complete(list(filter(None, [names.find(key)])))
         directories += [entry.key for entry in entries if entry.key.endswith("/")]
         files += [entry for entry in entries if not entry.key.endswith("/")]
     return files

@@ -347,7 +347,7 @@ class LastSaves:
             if not kept.checkpoint.label
             for key in kept.checkpoint.habit.names
         }
-        below = {key: await files_below(self._names, key) for key in directories}
+        below = {key: await files_below(self._names, key, with_empty=True) for key in directories}
         is_last = not set(job.saves[-1].writes).isdisjoint(decision.writes)
         unrecorded = await self._unrecorded(series, job) if is_last else []
         found = {key: self._names.find(key) async for key in in_slices(list(keys))}

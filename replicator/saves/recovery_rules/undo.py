@@ -9,6 +9,7 @@ Invariants:
 
 import functools
 import posixpath
+import stat
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -40,7 +41,8 @@ class Kept(NamedTuple):
 
 
 class Scene(NamedTuple):
-    """The files around a job. *now*: by key. *below*: all files in each directory that its saves have made.
+    """The files around a job. *now*: by key. *below*: all files in each directory that its saves have made,
+    and the directories there that show no entries.
 
     *own*: the checkpoints of the series that makes the plan, the newest first. *others*: those of other series.
     *unrecorded*: files of the last save without an entry. *last_write*: the newest entry of any process for a file.
@@ -721,6 +723,8 @@ class _Undo:
         for key in directories_of(self._writes, scene.group_of) - in_use:
             # A torn step_4/samples.npy takes no finished weights along.
             is_checkpoint = scene.group_of(key) is not None and not is_result(self._decision.key)
+            if any(map(self._may_be_unreadable, scene.below.get(key, ()))):
+                continue
             if key in scene.now and all(
                 file.key in self._aside
                 or has_temporary(file.key.removeprefix(key))
@@ -735,6 +739,14 @@ class _Undo:
             ):
                 entries[key] = scene.now[key]
         return outermost(entries)
+
+    def _may_be_unreadable(self, entry: SavedFile) -> bool:
+        """Returns True for a private directory that the job has not made. A colleague's files do not show in it."""
+        if not entry.key.endswith("/") or entry.mode & stat.S_IROTH:
+            return False
+        writes = (one for writer in self._job.writers for one in writer.writes)
+        made = (one.key for one in writes if one.kind in (Kind.DIRECTORY, Kind.MOVE))
+        return entry.key not in made
 
     def _is_passing(self, directory: str) -> bool:
         """Returns whether an earlier save has removed previous/ at its end. The next rename expects that name free."""

@@ -130,3 +130,31 @@ def test_job_ends_beside_a_checkpoint_that_it_cannot_read(site):
     site.run(store, "mkdir step_2; echo 2 > step_2/model.pt", mountpoint=store)
     assert site.run(store, "cat step_2/model.pt") == "2\n"
     assert site.run(store, "cat step_1/model.pt", COLLEAGUE) == "1\n"
+
+
+TORN_THIRD_SAVE = """
+import os, pathlib, pickle, subprocess
+for step in 1, 2, 3:
+    os.makedirs(f"step_{step}", exist_ok=True)
+    file = open(f"step_{step}/model.pt", "wb")
+    data = pickle.dumps(bytes(2_000_000))
+    file.write(data[: 1_000_000 if step == 3 else None])
+    file.flush()
+    if step == 3:
+        os.kill(os.getpid(), 9)
+    file.close()
+    subprocess.run(["sh", "-c", os.environ["UPLOAD"]], check=True)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("closed", ["step_3/eval", "step_4"])
+def test_recovery_leaves_a_directory_that_it_cannot_read(site, closed):
+    store = site.shared / "store"
+    theirs = f"mkdir -m 775 step_3; mkdir -m 700 {closed}; echo theirs > {closed}/model.pt"
+    site.run(store, theirs, COLLEAGUE)
+    upload = f"UPLOAD='{site.python} -m mount.launcher wait .'"
+    script = f"{upload} {site.python} -c '{TORN_THIRD_SAVE}' || cat step_2/model.pt > /dev/null"
+    site.run(store, script, mountpoint=store)
+    assert site.run(store, f"cat {closed}/model.pt", COLLEAGUE) == "theirs\n"
+    assert (store / "step_2/model.pt").exists() and not (store / "step_3/model.pt").exists()
