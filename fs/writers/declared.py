@@ -12,7 +12,7 @@ import itertools
 import math
 import posixpath
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -326,7 +326,7 @@ class _Periods:
         recent, last, rest = self._periods[-3:], self._periods[-1], []
         # slot_b/ lacks no file of slot_a/.
         roles = {role for one in recent[-2:] if one.roles & last.kind for role in one.roles}
-        until_ns = self._next_save_ns(one for one in writes if (one.writer, one.role) in last.saved)
+        until_ns = self._next_save_ns(_repetitions(writes, last.saved))
         late: list[tuple[_Period, Write]] = []
         for write in writes:
             label = self._label(write.key)
@@ -505,6 +505,17 @@ class _Periods:
             return len(last.ends) < len(earlier[-1].ends)
         ranks = {without_ranks(one.key) for one in last.writes}
         return any(without_ranks(one.key) in ranks for one in weights)
+
+
+def _repetitions(writes: list[Write], saved: set[tuple[WriterId, str]]) -> Iterator[Write]:
+    """Yields the changes with which a process repeats a role of the last save, or one of its own after a pause."""
+    busy_ns, seen = dict[WriterId, int](), set[tuple[WriterId, str]]()
+    for write in writes:
+        pair, pause_ns = (write.writer, write.role), write.began_ns - busy_ns.get(write.writer, 0)
+        if pair in saved or (pair in seen and pause_ns > SKEW_NS):
+            yield write
+        seen.add(pair)
+        busy_ns[write.writer] = write.ended_ns
 
 
 def _is_before(write: Write, other: Write) -> bool:

@@ -280,8 +280,10 @@ class ComparedSave:
         if is_part or not is_new or self.save.is_committed is False:
             return False
         others = [one for one in self.save.large if one.role != file.role]
+        home = posixpath.dirname(key)
         return bool(others) and all(
-            one.ended_ns <= file.began_ns and (one.replaced_ns is not None or group_of(one.key))
+            one.ended_ns <= file.began_ns
+            and (one.replaced_ns or group_of(one.key) or posixpath.dirname(one.key) != home)
             for one in others
         )
 
@@ -319,7 +321,11 @@ class ComparedSave:
             if write.kind is Kind.FILE and write.ended_ns >= self.save.began_ns:
                 left[write.key] = write
 
+        delivered = {one.writer for one in self.save.large}
+
         def is_part(write: Write) -> bool:
+            if write.writer in delivered and write.began_ns > self.save.ended_ns + self._due_ns:
+                return False  # its process has paused, so this may begin the next save
             if write.role in lacking:
                 return write.is_open and write.began_ns >= self.save.began_ns
             if is_staged(write.key) and write.role.startswith(tuple(lacking)):

@@ -426,7 +426,8 @@ def _share_a_counter(one: _Trace, other: _Trace) -> bool:
     own, theirs = (
         [write for write in trace.weights if write.role == role] for trace in (one, other)
     )
-    if not theirs or not (one.takes_numbers or other.takes_numbers):
+    is_rank = without_ranks(own[-1].key) != own[-1].key
+    if is_rank or not theirs or not (one.takes_numbers or other.takes_numbers):
         return False
     if (group := one.group_of(own[-1].key)) and group.label in theirs[-1].key:
         return False  # step_5/0.pt, step_5/1.pt and step_5/2.pt are shards of one save

@@ -6,7 +6,7 @@ cannot show that moment. Nothing moves then, so the job finds a torn file, or ge
 Invariants:
 - All that the job has overwritten since the moment goes back.
 - A finished result neither moves, nor stays beside an earlier state. Only by-products stay wherever they came: best
-  files, the results of a validation, and files with a pace of their own, such as logs.
+  files, the results of a validation, and logs.
 - A deleted file returns only if its deletion has made room for the broken save.
 """
 
@@ -30,6 +30,7 @@ from replicator.saves.recovery_rules.last_save import Decision
 CHATTY = 3  # a file with this many versions between two saves has a pace of its own
 _NUMBER = re.compile(r"\d+")
 _STEP = any_word("step|epoch|iter|iteration|resume")
+_PROGRESS = any_word("progress")
 
 
 class NoMoment(Exception):
@@ -163,7 +164,7 @@ class Moment:
             between = [[one for one in own if low <= one.began_ns < high] for low, high in pauses]
             if any(map(_has_own_pace, pauses, between, strict=True)):
                 self._chatty.add(key)
-                if between[-1] and _is_named_like_step(key) and own[-1].writer in savers:
+                if between[-1] and self._may_hold_step(key) and own[-1].writer in savers:
                     raise NoMoment(f"{key} changes between saves, and would be ahead")
             last = between[-1]
             is_known = is_tracker(key) and any(self._group_of(one.key) for one in undone)
@@ -206,6 +207,12 @@ class Moment:
             else:
                 raise NoMoment(f"{key} may belong to that save, or to the one before")
 
+    def _may_hold_step(self, key: str) -> bool:
+        """Returns True for step.json. A job that declares its saves may only report in progress.json."""
+        name, is_declared = posixpath.basename(key), self._decision.save.is_committed is not None
+        is_progress = _PROGRESS.search(name) and not (is_declared or kind_of(key) is LOG)
+        return bool(is_progress or is_named_like_state(key) or _STEP.search(name))
+
     def _is_overtaken(self, write: Write) -> bool:
         """Returns whether a thread has set CURRENT to v4/ while its process was writing v5/."""
         torn = (one for one in self.undone if one.is_open and self._is_weights(one))
@@ -227,7 +234,8 @@ class Moment:
         undone = set(self.undone)
         keys = {one.key for one in undone}
         for write in self._since(self.at_ns):
-            if write in undone or write.replaced_ns is None or write.key in self._chatty:
+            is_log = write.key in self._chatty and kind_of(write.key) is LOG
+            if write in undone or write.replaced_ns is None or is_log:
                 continue
             self.undone.append(write)
             if write.key not in keys:
@@ -245,7 +253,7 @@ class Moment:
     def _refuse_removal(self) -> None:
         """Keeps files deleted if no save has followed.
 
-        If nothing at all has followed, they return where the save before has begun with the same deletions.
+        Only half of a deletion is undone, and only if the save before has begun with the same deletions.
         """
         undone, job = set(self.undone), self._job
         writes, at_ns = (one for writer in job.writers for one in writer.writes), self.at_ns
@@ -254,10 +262,15 @@ class Moment:
             return
         before = (one for save in job.saves for one in save.own if one not in undone)
         usual = {one.role for one in before if one.kind is Kind.DELETE}
+        deleted = {one.key for one in self.undone if one.kind is Kind.DELETE}
+        saved = [[one.key for one in save.large if not one.is_by_product] for save in job.saves]
+        hit = [keys for keys in saved if not deleted.isdisjoint(keys)]
+        weights = hit[-1] if hit else job.resumed_from if deleted & job.loaded else None
+        is_half = weights is None or not deleted.issuperset(weights)
         for write in self.undone:
             # A job that deletes step_3/ first also deletes epoch_4/ first.
             is_usual = write.role in usual or (usual and self._group_of(write.key))
-            may_return = not later and (is_usual or self._decision.deletes_first)
+            may_return = is_half and not later and (is_usual or self._decision.deletes_first)
             if write.kind is Kind.DELETE and not may_return:
                 raise NoMoment(f"{write.key} was deleted, and no save has followed")
 
@@ -347,7 +360,13 @@ class Moment:
                 if is_back and write.is_data and not self._is_by_product(write):
                     raise NoMoment(f"{write.key} would return beside later files")
             return
-        counts = Counter(one.role for one in self.changes if one.kind is Kind.FILE)
+        files = [one for one in self.changes if one.kind is Kind.FILE]
+        # Whatever has chosen a version: the job must not have replaced it before the moment.
+        versions_ns, undone = {one.key: one.mtime_ns for one in returning}, set(self.undone)
+        for write in (one for one in files if one not in undone and one.replaced_ns):
+            if versions_ns.get(write.key, at_ns) < write.began_ns < at_ns:
+                raise NoMoment(f"{write.key} would go back further than the other files")
+        counts = Counter(one.role for one in files)
         for write in filter(stays, self._since(at_ns)):
             # `done` may tell the next job that the lost file is final. Nothing can depend on a torn one.
             is_end = self._decision.is_loss and (not write.size or is_named_like_marker(write.key))
@@ -462,11 +481,6 @@ def _has_own_pace(pause: tuple[int, int], versions: list[Write]) -> bool:
     low_ns, high_ns = pause
     gaps = itertools.pairwise([low_ns, *(one.began_ns for one in versions), high_ns])
     return len(versions) > CHATTY and 2 * max(new - old for old, new in gaps) < high_ns - low_ns
-
-
-def _is_named_like_step(key: str) -> bool:
-    """Returns True for step.json and trainer_state.json, but not for progress.json."""
-    return is_named_like_state(key) or _STEP.search(posixpath.basename(key)) is not None
 
 
 def _count_opening(

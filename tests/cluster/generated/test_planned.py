@@ -110,16 +110,13 @@ MENDED = {
     "a trial with a torn result gets an older save back": ("trials", 692, 23),
     "the open result of a trial counts as the start of a save": ("trials", 721, 21),
     "a slot goes back with the temporary file of the next": ("uneven", 602, 55),
+    "the first shard of a late rank counts for the save before": ("late", 2036, 121),
+    "a torn table takes a second save under unknown names along": ("outputs", 2047, 18),
+    "a torn table takes a later one along": ("outputs", 2047, 36),
+    "new ranks look like workers with one counter": ("resized", 2083, 135),
+    "the temporary file of the next save counts for a whole one": ("resized", 2098, 79),
+    "a torn state goes back by two versions": ("rewritten", 2080, 58),
 }
-# Kills whose recovery still does harm.
-KNOWN_FAULTS = (
-    ("late", 2036, 121),
-    ("outputs", 2047, 18),
-    ("outputs", 2047, 36),
-    ("resized", 2083, 135),
-    ("resized", 2098, 79),
-    ("rewritten", 2080, 58),
-)
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
 # The faults among the kills of these seeds. The aim is none, so the counts may only fall.
@@ -192,11 +189,12 @@ def test_the_only_committed_save_returns_if_its_job_dies_after_deleting_it():
     assert not KilledJob("even", 1807).faults(22)
 
 
-@pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
-@pytest.mark.parametrize(("kind", "seed", "done"), KNOWN_FAULTS)
-def test_a_rare_kill_does_no_harm(kind, seed, done):
-    job = (KilledWorkload if kind in WORKLOADS else KilledJob)(kind, seed)
-    assert set(job.faults(done)) <= {NO_RESUME}
+@pytest.mark.parametrize(("kind", "seed", "done"), [("two-kinds", 5, 110), ("best", 27, 48)])
+def test_a_finished_deletion_stays_although_the_job_usually_deletes_first(kind, seed, done):
+    job = KilledJob(kind, seed)
+    record = job.recorded(done)
+    assert job.script.calls[done - 1].kind in ("unlink", "rmdir")
+    assert record.recovered(record.decision(job.script.fails_at_s))[0] is None
 
 
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():

@@ -81,6 +81,29 @@ def test_synced_bytes_stay_with_a_later_change_that_stays(has_progress, count):
     run(story, **ALONE)
 
 
+@pytest.mark.parametrize("name", ["status.json", "pos.json"])
+def test_a_file_with_its_own_pace_goes_back_to_the_moment(name):
+    async def story(cluster):
+        job, between = Story(cluster, await cluster.add()), f"{name} 4s " * 5
+        usual = saves(f"{between} a.pt {name} b.pt", pause_s=0)
+        await job.check(f"{usual} {between} | a.pt {name} b.pt... !kill")
+
+    run(story, **ALONE)
+
+
+def test_no_weights_return_beside_a_progress_that_is_ahead():
+    async def story(cluster):
+        job, between = Story(cluster, node := await cluster.add()), "progress.json 4s " * 5
+        await job.play(f"{saves(f'{between} last.pt', pause_s=0)} {between} last.pt...")
+        before = await tree_of(node)
+        await job.play("!kill 5s")
+        assert await tree_of(node) == before
+        (refusal,) = node.parts.keeping.notes.refusals
+        assert "progress.json changes between saves" in refusal.reason
+
+    run(story, **ALONE)
+
+
 @pytest.mark.parametrize(("name", "stays"), [("frames_#.h5", True), ("done_#.json", False)])
 def test_a_synced_result_inside_a_save_stays_with_that_save(name, stays):
     async def story(cluster):
