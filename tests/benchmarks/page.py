@@ -13,6 +13,7 @@ _NO_CPU = "(?!CPU time)"
 PAGES = "docs/benchmarks.md", "docs/internals/measurements.md"
 # the parts that these pages show, each with a pattern for the start of its rows
 SHOWN = {
+    "commands": "",
     "job_costs": "",
     "like_amazon": "(?!depth|bytes)|bytes.*quarter",
     "node": "",

@@ -76,6 +76,11 @@ PARTS = {
     "small_calls": Part(
         "python -m tests.benchmarks.small_calls", "--files 9 --rounds 1", limit_s=600
     ),
+    "commands": Part(
+        "python -m tests.benchmarks.commands",
+        "--files 20 --ranks 20 --objects 100 --rounds 1",
+        limit_s=900,
+    ),
     "race": Part(f"{_RACE} --mib 256 --files 300", _TINY_RACE, limit_s=1200),
     "kill": Part(_KILL, _TINY_RACE, limit_s=600),
     "kill_limited": Part(f"{_KILL} --store-mb-s 100", _TINY_RACE, limit_s=600),

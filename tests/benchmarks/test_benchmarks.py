@@ -43,6 +43,18 @@ def test_event_loop() -> None:
     assert rows["uploading"]["longest step"][0] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.services
+def test_commands() -> None:
+    options = "--files 20 --ranks 20 --objects 100 --rounds 1 --json"
+    command = [sys.executable, "-m", "tests.benchmarks.commands", *options.split()]
+    rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=500))["rows"]
+    samples = {row["name"]: row["samples"] for row in rows}
+    assert list(samples["20 files: git status"]) == ["one mount", "cluster", "/dev/shm"]
+    assert list(samples["100 objects in other runs: ckptfs latest"]) == ["no mount", "one mount"]
+
+
 @pytest.mark.long
 def test_many_names() -> None:
     command = [sys.executable, "-m", "tests.benchmarks.many_names", "--names", "2000", "--json"]

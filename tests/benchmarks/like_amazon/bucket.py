@@ -63,6 +63,11 @@ class SlowBucket:
         """Returns the requests that have begun or ended since then, or still run."""
         return [request for request in self._log if request.ended_s >= time_s]
 
+    def fill(self, keys: list[str]) -> None:
+        """Adds small objects."""
+        with self._lock:
+            self._objects.fill(keys)
+
     def remember(self) -> None:
         with self._lock:
             self._remembered = dict(self._objects.blobs)

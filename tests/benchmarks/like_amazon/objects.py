@@ -3,6 +3,7 @@
 Contents are lists of views, so that a copy or a completed upload costs no CPU time. ETags are random, as under SSE-KMS.
 """
 
+import bisect
 import re
 import secrets
 import time
@@ -94,6 +95,9 @@ class Objects:
             raise Refusal(NOT_IMPLEMENTED, "NotImplemented")
         return getattr(self, request.operation)(request, contents)
 
+    def fill(self, keys: list[str]) -> None:
+        self.blobs |= dict.fromkeys(keys, _new_blob([memoryview(bytes(5000))], {}))
+
     def source_of_copy(self, request: Request) -> Contents:
         path = unquote(request.headers["x-amz-copy-source"])
         blob = self._existing(path.lstrip("/").partition("/")[2])
@@ -159,22 +163,25 @@ class Objects:
         prefix, after = query.get("prefix", ""), query.get("start-after", "")
         if token := query.get("continuation-token"):
             after = bytes.fromhex(token).decode()
-        for key, blob in self.blobs.items():
-            if not key.startswith(prefix):
-                continue
+        limit = int(query.get("max-keys", 1000))
+        keys, at = sorted(key for key in self.blobs if key.startswith(prefix)), 0
+        while at < len(keys) and len(entries) <= limit:
+            blob = self.blobs[key := keys[at]]
             name, slash, _ = key.removeprefix(prefix).partition("/")
+            at += 1
             if slash and query.get("delimiter"):
                 folder = f"{prefix}{name}/"
-                entries[folder] = xml("CommonPrefixes", Prefix=quote(folder))
-            else:
+                at = bisect.bisect(keys, folder + "\U0010ffff")
+                if folder > after:
+                    entries[folder] = xml("CommonPrefixes", Prefix=quote(folder))
+            elif key > after:
                 size, date = size_of(blob.contents), _date(blob.written_s)
                 entries[key] = xml(
                     "Contents", Key=quote(key), Size=size, ETag=blob.etag, LastModified=date
                 )
-        names = sorted(name for name in entries if name > after)
-        page = names[: int(query.get("max-keys", 1000))]
+        page = list(entries)[:limit]
         fields = {"EncodingType": "url", "IsTruncated": "false"}
-        if len(page) < len(names):
+        if len(page) < len(entries):
             fields |= {"IsTruncated": "true", "NextContinuationToken": page[-1].encode().hex()}
         return xml_answer(xml("ListBucketResult", *map(entries.get, page), **fields))
 
