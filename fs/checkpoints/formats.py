@@ -36,6 +36,7 @@ Read = Callable[[int, int], bytes]
 
 MAX_DCP_BYTES = 1 << 30  # of .metadata, which is read in pieces
 PIECE_BYTES = 4 << 20
+AHEAD_BYTES, WHOLE_BYTES = 64 << 10, 256 << 10
 MAX_INDEX_BYTES = 32 << 20  # of an index, header or zip directory
 MAX_NAMES = 200_000  # files that one index refers to
 MAX_OPCODES, MAX_MEMO = 2_000_000, 300_000  # of one pickle
@@ -117,6 +118,26 @@ def has_format(path: str) -> bool:
 def is_dcp_metadata(name: str) -> bool:
     """Returns whether DCP gives this name to the index of a save or, without collectives, of one rank."""
     return re.fullmatch(r"(?:__\d+)?\.metadata", name) is not None
+
+
+def cached_reader(size: int, read: Read) -> Read:
+    """Wraps *read* in a cache that reads at least `AHEAD_BYTES`: most files then need one read at each end."""
+    pieces: dict[int, bytes] = {}
+
+    def cached(offset: int, length: int) -> bytes:
+        length = min(length, size - offset)
+        if length <= 0:
+            return b""
+        for start, piece in pieces.items():
+            if start <= offset and offset + length <= start + len(piece):
+                return piece[offset - start : offset - start + length]
+        start, count = offset, max(length, min(AHEAD_BYTES, size - offset))
+        if size <= WHOLE_BYTES:
+            start, count = 0, size
+        pieces[start] = piece = read(start, count)
+        return piece[offset - start : offset - start + length]
+
+    return cached
 
 
 def examine(name: str, size: int, read: Read) -> Format | None:

@@ -15,7 +15,14 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.completeness import unfinished
-from fs.checkpoints.formats import Format, examine, has_format
+from fs.checkpoints.formats import (
+    WHOLE_BYTES,
+    Format,
+    cached_reader,
+    examine,
+    has_format,
+    is_dcp_metadata,
+)
 from fs.integrity.copy_reader import (
     DAMAGED,
     MISSING,
@@ -96,8 +103,8 @@ class RestoreDrill:
             found = CheckedCopy(OK)
         elif found.outcome in GOOD and has_format(posixpath.basename(key)):
             try:
-                async with self._examining:
-                    found_format = await run_in_thread(self._examine, key, info)
+                limiter = self._examining if info.size > WHOLE_BYTES else None
+                found_format = await run_in_thread(self._examine, key, info, limiter=limiter)
             except StoreError as error:
                 found = result_of(error)
         if found_format is not None and found_format.problem:
@@ -117,7 +124,8 @@ class RestoreDrill:
                 self._source.read_into(info.key, offset, memoryview(buffer), info.etag)
             return bytes(buffer)
 
-        return examine(posixpath.basename(key), info.size, read)
+        is_dcp = is_dcp_metadata(name := posixpath.basename(key))  # too large for a cache
+        return examine(name, info.size, read if is_dcp else cached_reader(info.size, read))
 
 
 async def objects_below(store: ObjectStore, client: RetryingClient, key: str) -> list[StoredObject]:

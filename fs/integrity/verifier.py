@@ -43,7 +43,7 @@ from fs.threads import run_in_thread
 from fs.types import Attr
 
 CHANGED, REMOTE = "changed", "remote"
-REQUESTS = 8  # at the same time
+REQUESTS = 32  # at the same time
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from fs.checkpoints.completeness import role_of
+from fs.checkpoints.formats import cached_reader
 from fs.checkpoints.judge import FileVerdict, judge_file
 from fs.errors import CkptfsError
 from mount.protocol.answers import FileReport
@@ -22,7 +23,6 @@ from mount.protocol.calls import ask_worker
 from mount.protocol.requests import PeekRequest
 from mount.system.run_dir import RunDir
 
-PIECE_BYTES, WHOLE_BYTES = 64 << 10, 256 << 10
 READERS = 16  # files examined at once: reads from the object store take several round trips
 ALWAYS_READ, TWINS_READ = 256, 8
 _Kind = tuple[str, int]  # a name without its numbers, and a size
@@ -90,9 +90,9 @@ class Contents:
         size = entry.size_bytes
         try:
             if not (size and entry.memory_bytes):
-                return judge_file(path, size, _cached_reader(size, partial(self._peek, path)))
+                return judge_file(path, size, cached_reader(size, partial(self._peek, path)))
             with open(self._run.local_path(path), "rb", buffering=0) as file:
-                read = _cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at))
+                read = cached_reader(size, lambda at, length: os.pread(file.fileno(), length, at))
                 return judge_file(path, size, read)
         except FileNotFoundError:
             return FileVerdict("it was just removed")
@@ -119,23 +119,3 @@ class Contents:
 
 def _kind_of(path: str, entry: FileReport) -> _Kind:
     return role_of(posixpath.basename(path)), entry.size_bytes
-
-
-def _cached_reader(size: int, read: Callable[[int, int], bytes]) -> Callable[[int, int], bytes]:
-    """Wraps *read* in a cache that reads at least `PIECE_BYTES`: most files then need one read at each end."""
-    pieces: dict[int, bytes] = {}
-
-    def cached(offset: int, length: int) -> bytes:
-        length = min(length, size - offset)
-        if length <= 0:
-            return b""
-        for start, piece in pieces.items():
-            if start <= offset and offset + length <= start + len(piece):
-                return piece[offset - start : offset - start + length]
-        start, count = offset, max(length, min(PIECE_BYTES, size - offset))
-        if size <= WHOLE_BYTES:
-            start, count = 0, size
-        pieces[start] = piece = read(start, count)
-        return piece[offset - start : offset - start + length]
-
-    return cached

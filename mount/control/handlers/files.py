@@ -5,15 +5,14 @@ Invariant: an error with one file is reported, and the command continues with th
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 
 import msgspec
-import trio
 
 from fs.errors import CkptfsError, FsError
 from fs.integrity.stable_file import Finding
 from fs.types import Attr
-from mount.node.commands.job import Job, text_of
+from mount.node.commands.job import Job, in_parallel, text_of
 from mount.node.commands.owners import own_files, require_own
 from mount.node.commands.paths import files_below, walk
 from mount.node.node import Node
@@ -26,7 +25,6 @@ from mount.protocol.answers import (
 )
 from mount.protocol.requests import EvictRequest, PeekRequest, PrefetchRequest, ScrubRequest
 
-PARALLEL_FILES = 4
 EVICTED_AT_ONCE = 500
 PEEK_BYTES = 1 << 20
 
@@ -132,18 +130,5 @@ async def process_files(
             in_progress.pop(found.ino, None)
         counts.done_bytes += found.size
 
-    await in_parallel(wanted, work_on)
+    await in_parallel(wanted, work_on, lambda each: each[1].size)
     return ProcessedFiles(counts=counts)
-
-
-async def in_parallel[Item](items: Iterable[Item], work: Callable[[Item], Awaitable[None]]) -> None:
-    """Calls *work* for each item, `PARALLEL_FILES` at once."""
-    rest = iter(items)
-
-    async def work_through_rest() -> None:
-        for item in rest:
-            await work(item)
-
-    async with trio.open_nursery() as nursery:
-        for _ in range(PARALLEL_FILES):
-            nursery.start_soon(work_through_rest)

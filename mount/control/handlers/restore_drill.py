@@ -21,14 +21,12 @@ from fs.metadata.object_table import StoredObject
 from fs.storage.base import ObjectStore, RangeReader
 from fs.storage.object_metadata import name_of_part
 from fs.storage.single_flight import RetryingClient
-from mount.control.handlers.files import PARALLEL_FILES, in_parallel
-from mount.node.commands.job import Job
+from mount.node.commands.job import PARALLEL_FILES, PARALLEL_SMALL_FILES, Job, in_parallel
 from mount.protocol.answers import FileResult, FilesProgress, ProcessedFiles
 
 STORE_TIMEOUT_S = 60.0
 PEER_TIMEOUT_S = 10.0  # a node that died does not come back during the drill
 MAX_UNANSWERED = 2 * PARALLEL_FILES  # unreadable files in a row, after which the rest are skipped
-CONCURRENCY = 8
 SKIPPED_TEXT = "skipped, because the files before it could not be read either"
 
 
@@ -49,7 +47,7 @@ class RestoreDrillJob:
         self, store: ObjectStore, key: str, wanted: list[ExpectedFile]
     ) -> ProcessedFiles:
         """Reads everything at or below *key* from the object store. *wanted*: the files that the mount has there."""
-        client = RetryingClient(store, concurrency=CONCURRENCY, timeout_s=STORE_TIMEOUT_S)
+        client = RetryingClient(store, concurrency=PARALLEL_SMALL_FILES, timeout_s=STORE_TIMEOUT_S)
         rows = await objects_below(store, client, key)
         drill = RestoreDrill(store, client, self._add_bytes)
         stored = {row.key for row in rows}
@@ -81,7 +79,7 @@ class RestoreDrillJob:
         self, peers: RangeReader, key: str, wanted: list[ExpectedFile]
     ) -> ProcessedFiles:
         """Reads all *wanted* files from the memory of other nodes."""
-        client = RetryingClient(peers, concurrency=CONCURRENCY, timeout_s=PEER_TIMEOUT_S)
+        client = RetryingClient(peers, concurrency=2 * PARALLEL_FILES, timeout_s=PEER_TIMEOUT_S)
         drill = RestoreDrill(peers, client, self._add_bytes)
 
         async def read(each: ExpectedFile) -> DrillResult:
@@ -110,7 +108,9 @@ class RestoreDrillJob:
             await self._done(found)
             self._counts.done += 1
 
-        await in_parallel(files, work)
+        # the first files show whether the source answers
+        for some in (files[:MAX_UNANSWERED], files[MAX_UNANSWERED:]):
+            await in_parallel(some, work, lambda file: file.size)
         if [each.key for each in self._found] != [key]:
             for each in find_missing(self._found):
                 await self._done(each)

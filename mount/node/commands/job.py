@@ -1,17 +1,19 @@
 """A running command: its progress, its results and its errors."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from fs.errors import CkptfsError, FsError
+from fs.threads import for_each
 from mount.protocol.answers import Answer, FileResult, Notice, ResultBatch
 from mount.protocol.errors import CommandError
 
 log = logging.getLogger("ckptfs.control")
 
 BATCH = 100  # results in one notice
+PARALLEL_FILES, PARALLEL_SMALL_FILES, SMALL_BYTES = 4, 32, 1 << 20
 DISCONNECTED = (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
 
 
@@ -45,6 +47,15 @@ class Job:
         if len(self._results) >= BATCH:
             results, self._results = self._results, []
             await self.send(ResultBatch(results))
+
+
+async def in_parallel[File](
+    files: Sequence[File], work: Callable[[File], Awaitable[None]], size_of: Callable[[File], int]
+) -> None:
+    """Calls *work* for each file. The time of a small one is that of its round trips, so more of them run at once."""
+    for is_small, at_once in ((True, PARALLEL_SMALL_FILES), (False, PARALLEL_FILES)):
+        chosen = (file for file in files if (size_of(file) <= SMALL_BYTES) == is_small)
+        await for_each(chosen, work, at_once)
 
 
 def text_of(error: FsError | CkptfsError) -> str:
