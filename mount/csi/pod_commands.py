@@ -26,6 +26,7 @@ from mount.protocol import client, requests, wire
 from mount.protocol.answers import Answer, CheckpointsAnswer, Notice
 from mount.protocol.errors import CommandError, Denied, UnknownCommand
 from mount.protocol.permissions import Caller, caller_of
+from mount.protocol.shards import ShardsRequest
 from mount.system.run_dir import COMMANDS_SUFFIX, RunDir
 
 ALLOWED = (
@@ -33,6 +34,7 @@ ALLOWED = (
     requests.WaitRequest,
     requests.CheckpointsRequest,
     requests.PeekRequest,
+    ShardsRequest,
 )
 MAX_CLIENTS = 256
 RETRY_S = 0.5

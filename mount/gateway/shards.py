@@ -38,6 +38,9 @@ from fs.checkpoints.declared_series import GATEWAY_FILE
 from fs.errors import CkptfsError
 from mount.gateway import dcp_metadata
 from mount.gateway.shard_sizes import RECORD, SizesRecord, parsed_sizes, sizes_of
+from mount.protocol import client
+from mount.protocol.shards import ShardsRequest
+from mount.system.run_dir import find_by_path
 
 SHARD, METADATA, SETTINGS = "checkpoint.pt", "metadata.metadata", "namespace.json"
 TEMPORARY = ".tmp-"
@@ -267,7 +270,14 @@ class Shards:
         """Returns whether all files exist that loading this step needs."""
         try:
             sizes = sizes_of(self.metadata_path(name, step))
-            files = {f"rank_{rank}/step_{step}/{SHARD}": size for rank, size in sizes.items()}
+            below = f"step_{step}/{SHARD}"
+            is_large = len(sizes) > CHECKS_AT_ONCE
+            known = _confirmed_sizes(self._directory(name), below) if is_large else {}
+            files = {
+                f"rank_{rank}/{below}": size
+                for rank, size in sizes.items()
+                if known.get(f"rank_{rank}", -1) < size
+            }
             return _are_available(
                 self._directory(name), {f"rank_0/step_{step}/{METADATA}": 0} | files
             )
@@ -350,6 +360,21 @@ def _delete_older(path: Path, before_ns: int) -> None:
             path.unlink()
 
 
+def _confirmed_sizes(directory: Path, below: str) -> dict[str, int]:
+    """Returns the sizes of the readable files DIRECTORY/*/BELOW, as far as one request to the mount shows them."""
+    sizes: dict[str, int] = {}
+    with contextlib.suppress(CkptfsError):  # as on a plain directory
+        run, relative = find_by_path(str(directory))
+        request = ShardsRequest(os.fsencode(relative), os.fsencode(below))
+        while True:
+            answer = client.ask(run.control, request)
+            sizes |= answer.sizes
+            if not answer.next_cookie:
+                break
+            request.after_cookie = answer.next_cookie
+    return sizes
+
+
 def _are_available(directory: Path, files: dict[str, int]) -> bool:
     """Returns whether *files* below a directory have their minimum sizes, and are not lost. Raises OSError.
 
@@ -358,7 +383,8 @@ def _are_available(directory: Path, files: dict[str, int]) -> bool:
     with contextlib.ExitStack() as stack:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, fd)
-        os.listdir(fd)  # ckptfs reads the directories of all ranks in one request
+        if len(files) > CHECKS_AT_ONCE:
+            os.listdir(fd)  # ckptfs reads the directories of all ranks in one request
         threads = ThreadPoolExecutor(CHECKS_AT_ONCE)
         stack.callback(threads.shutdown, cancel_futures=True)
         return all(threads.map(_is_available, itertools.repeat(fd), files, files.values()))

@@ -17,6 +17,7 @@ from mount.protocol.answers import Answer
 from mount.protocol.history import HistoryRequest
 from mount.protocol.requests import Request
 from mount.protocol.runs import RunsRequest
+from mount.protocol.shards import ShardsRequest
 
 ANSWER_S = 60.0  # then another node may have been elected
 RESTORE_S = 86_400.0  # creates all names of a checkpoint
@@ -66,6 +67,7 @@ COMMANDS: dict[type[Request[Answer]], Command] = {
     requests.WaitRequest: Command(_EVERYBODY, Role.PUBLISHER),
     HistoryRequest: Command(_EVERYBODY, Role.KEEPER),
     RunsRequest: Command(_EVERYBODY, Role.KEEPER),
+    ShardsRequest: Command(_EVERYBODY, Role.KEEPER),
     requests.PrefetchRequest: Command(_OWNERS),
     requests.PersistRequest: Command(_OWNERS, Role.PUBLISHER),
     requests.RetainedRequest: Command(_OWNERS, Role.PUBLISHER),

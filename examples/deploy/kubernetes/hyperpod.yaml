@@ -1,4 +1,4 @@
-# Generated from examples/deploy/helm by make_manifests.py (319b542c00bc). Edit only a copy.
+# Generated from examples/deploy/helm by make_manifests.py (a698b953fe26). Edit only a copy.
 # Runs a gateway for Amazon's HyperPod checkpointing client on each node (docs/kubernetes.md). Needs csi.yaml.
 apiVersion: v1
 kind: Namespace
@@ -87,6 +87,10 @@ spec:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
             - {name: ckptfs, mountPath: /hyperpod}
+            - {name: commands, mountPath: /run/ckptfs}
       volumes:
         - name: ckptfs
           persistentVolumeClaim: {claimName: ckptfs}
+        # With it, the gateway checks the shards of all ranks in one request.
+        - name: commands
+          csi: {driver: csi.ckptfs.io, readOnly: true, volumeAttributes: {commands: "true"}}

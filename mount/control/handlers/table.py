@@ -19,6 +19,7 @@ from mount.control.handlers import (
 from mount.node.commands.job import Job
 from mount.node.elected.history import do_history
 from mount.node.elected.runs import do_runs
+from mount.node.elected.shards import do_shards
 from mount.node.node import Node
 from mount.protocol import requests
 from mount.protocol.answers import Answer
@@ -27,12 +28,14 @@ from mount.protocol.requests import (
     Request,
 )
 from mount.protocol.runs import RunsRequest
+from mount.protocol.shards import ShardsRequest
 
 HANDLERS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer]]] = {
     requests.StatusRequest: queries.do_status,
     requests.TopRequest: queries.do_top,
     HistoryRequest: do_history,
     RunsRequest: do_runs,
+    ShardsRequest: do_shards,
     requests.ConfirmRequest: queries.do_confirm,
     requests.LsRequest: queries.do_ls,
     requests.AccessRequest: access_log.do_access,

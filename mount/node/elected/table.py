@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from mount.node.commands.job import Job
-from mount.node.elected import history, imports, keeper, preview, publisher, restore, runs
+from mount.node.elected import history, imports, keeper, preview, publisher, restore, runs, shards
 from mount.node.node import Node
 from mount.protocol import requests
 from mount.protocol.answers import Answer
@@ -13,6 +13,7 @@ from mount.protocol.requests import (
     Request,
 )
 from mount.protocol.runs import RunsRequest
+from mount.protocol.shards import ShardsRequest
 
 # None: ask again
 FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answer | None]]] = {
@@ -31,6 +32,7 @@ FUNCTIONS: dict[type[Request[Answer]], Callable[[Node, Any, Job], Awaitable[Answ
     requests.FollowRequest: restore.follow,
     HistoryRequest: history.describe_runs,
     RunsRequest: runs.describe_runs,
+    ShardsRequest: shards.find_shards,
     requests.AcceptRequest: keeper.accept,
     requests.RecoveredRequest: keeper.recovered,
     requests.LookRequest: keeper.look,

@@ -134,7 +134,7 @@ def test_random_requests_are_refused_or_survive_forwarding():
 
 def test_other_users_have_only_the_harmless_commands():
     names = {kind.command() for kind, row in COMMANDS.items() if row.users is Permission.EVERYBODY}
-    assert names == {"confirm", "runs"} | set(
+    assert names == {"confirm", "runs", "shards"} | set(
         "status top ls unsaved policy nodes whatif preview wait verify checkpoints history".split()
     )
     for name in (b"accept", b"recovered", b"uploads", b"states", b"fsync"):

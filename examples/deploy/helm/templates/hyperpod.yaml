@@ -87,7 +87,11 @@ spec:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
             - {name: ckptfs, mountPath: /hyperpod}
+            - {name: commands, mountPath: /run/ckptfs}
       volumes:
         - name: ckptfs
           persistentVolumeClaim: {claimName: ckptfs}
+        # With it, the gateway checks the shards of all ranks in one request.
+        - name: commands
+          csi: {driver: csi.ckptfs.io, readOnly: true, volumeAttributes: {commands: "true"}}
 {{- end }}
