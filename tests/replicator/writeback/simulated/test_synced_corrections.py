@@ -22,17 +22,20 @@ async def save(job, home, step):
     await job.write_and_sync(f"{home}/.metadata", pickle.dumps(step))
 
 
-@pytest.mark.parametrize("home", ["run/last", "run/step_{}"])
+@pytest.mark.parametrize("path", ["last/config.json", "last/__0_0.distcp", "step_{}/config.json"])
 @pytest.mark.parametrize("is_closed_first", [False, True])
-def test_each_synced_correction_is_stored(home, is_closed_first):
+def test_each_synced_correction_is_stored(path, is_closed_first):
+    home, name = f"run/{path}".rsplit("/", 1)
+
     async def story(cluster):
         job = Process(node := await cluster.add())
         for step in 1, 2, 3:
             await save(job, home.format(step), step)
             await cluster.sleep(100)
         await job.exit()
-        editor, key = Process(node), f"{home.format(3)}/config.json"
-        for text in b"first", b"second", b"third":
+        editor, key = Process(node), f"{home.format(3)}/{name}"
+        for word in b"first", b"second", b"third":
+            text = word + WEIGHTS * name.endswith(".distcp")
             if is_closed_first:
                 await editor.write(key, text)
                 await editor.sync(fh := await editor.open(key, os.O_RDONLY))
