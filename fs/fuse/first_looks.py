@@ -40,9 +40,17 @@ class FirstLooks:
         if not process:
             return  # it is in another PID namespace
         _remember(self._processes, thread, process)
-        if (process, directory) not in self._seen and not self._shares_answer(process, directory):
-            await self._until_recovered(directory)
-        _remember(self._seen, (process, directory), None)
+        path = [
+            directory
+        ]  # with the directories above it in which the kernel may have looked by itself
+        while (parent := self._calls.hot.skipped_parent(path[0], trio.current_time())) is not None:
+            if parent in path:
+                break  # they were moved into each other
+            path.insert(0, parent)
+        for each in path:
+            if (process, each) not in self._seen and not self._shares_answer(process, each):
+                await self._until_recovered(each)
+            _remember(self._seen, (process, each), None)
 
     def must_look_again(self, request: int, *, may_be_stale: bool) -> bool:
         """Returns whether an open gets ESTALE. The kernel repeats it only once, so never two in a row do."""

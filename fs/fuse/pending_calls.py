@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from fs.fuse import protocol
 from fs.fuse.callers import creates
+from fs.fuse.hot_directories import HotDirectories
 
 MAX_THREADS = 4096  # whose last lookups are remembered
 _OPENS = frozenset({protocol.OPEN, protocol.CREATE, protocol.OPENDIR})
@@ -23,6 +24,7 @@ class PendingRequest(NamedTuple):
     access: int
     fh: int
     pid: int
+    began_s: float
 
 
 class PendingCalls:
@@ -30,6 +32,7 @@ class PendingCalls:
 
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
+        self.hot = HotDirectories()
         self._looked_up: OrderedDict[int, set[int]] = OrderedDict()  # by thread
         self._repeating: OrderedDict[int, None] = OrderedDict()  # threads whose open has got ESTALE
         self.read_by_writers: OrderedDict[int, None] = OrderedDict()  # the latest inodes
@@ -46,9 +49,12 @@ class PendingCalls:
     def came_by_path(self, number: int, node: int) -> bool:
         """Returns whether the system call behind a request has just looked up *node*, so that a path led to it.
 
-        Otherwise the process is in that directory, or has it open.
+        Otherwise the process is in that directory, or has it open. In doubt, a path has led to it.
         """
-        return node in self._looked_up.get(self.pid_of(number), ())
+        if (request := self._find(number)) is None:
+            return False
+        is_cached = self.hot.skipped_parent(node, request.began_s) is not None
+        return is_cached or node in self._looked_up.get(request.pid, ())
 
     def is_repeated(self, number: int) -> bool:
         """Returns whether a request is known to belong to an open that has got ESTALE.
@@ -59,10 +65,14 @@ class PendingCalls:
 
     def pid_of(self, number: int) -> int:
         """Returns the thread behind a request; 0 if it is unknown, or in another pid namespace."""
+        request = self._find(number)
+        return 0 if request is None else request.pid
+
+    def _find(self, number: int) -> PendingRequest | None:
         for unique, pending in self.requests.items():
             if protocol.request_number(unique) == number:
-                return pending.pid
-        return 0
+                return pending
+        return None
 
     def note_reply(self, request: PendingRequest, error: int, reply: memoryview) -> None:
         """Notes when the kernel begins to repeat an open, and when that ends. *error* is negative or 0."""

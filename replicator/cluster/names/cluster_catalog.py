@@ -17,7 +17,9 @@ from fs.fuse.pending_calls import PendingCalls
 from fs.metadata.catalog import Inserted, LocalCatalog
 from fs.metadata.catalog import Place as LocalPlace
 from fs.types import RENAME_EXCHANGE, Attr, DirEntry, InodeNumber, Op
+from replicator.cluster.etcd import Etcd
 from replicator.cluster.names.changes import Namespace
+from replicator.cluster.names.directory_rights import DirectoryRights
 from replicator.cluster.names.etcd_access import EtcdAccess
 from replicator.cluster.names.inode_writer import HolderChooser, InodeWriter, record_of
 from replicator.cluster.names.inodes import Inodes
@@ -47,6 +49,7 @@ class ClusterCatalog:
 
     def __init__(
         self,
+        etcd: Etcd,
         transactions: Transactions,
         namespace: Namespace,
         inodes: Inodes,
@@ -74,10 +77,11 @@ class ClusterCatalog:
         self.access = access = EtcdAccess(transactions, inodes, why_replaced)
         self.change, self.go_offline = access.change, transactions.hard_mount.go_offline
 
-        self.unchanged_s = rights.unchanged_s
+        self._hot = calls.hot
+        self.directories = DirectoryRights(etcd, transactions, inodes, access.listings)
         self.note_append, self.logs_with_rights = rights.note_append, rights.logs
         self.reader = reader = NameReader(
-            access, transactions, inodes, rights, subscriptions, calls, cache_s
+            access, transactions, inodes, rights, self.directories, subscriptions, calls, cache_s
         )
         self.read_names, self.scan, self.refresh = reader.listed, reader.scan, reader.refresh
         self._scans = Scans(access, reader, inodes, calls)
@@ -85,7 +89,7 @@ class ClusterCatalog:
         self._unlisted = UnlistedDirectories(access, inodes.cache, import_names)
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
-        self.valid_s = reader.valid_s
+        self.valid_s, self.unchanged_s = reader.valid_s, reader.unchanged_s
         self.directory_to_change = reader.directory_to_change
 
         self._listed = listed = ListedFiles(access, reader, inodes, calls, cache_s)
@@ -250,6 +254,8 @@ class ClusterCatalog:
         if record.is_dir:
             with self._index.transaction():
                 self._cache.set_listed(record.ino, 0)  # it was empty
+        else:
+            self.reader.note_current(record.ino)
         return self._present(record.ino)
 
     async def link(self, ino: int, parent: int, name: bytes, now_ns: int, op: Op) -> Attr:
@@ -308,6 +314,8 @@ class ClusterCatalog:
             return view, list(lost), dropped
 
         view, places, dropped = await self.access.change(decide, op)
+        if places and not op.op_id:  # the kernel does not know of a recovery's changes
+            await self._hot.expire()
         if view.asked and view.answer != []:
             with self._index.keeping_op(op.op_id):
                 await self._subscriptions.announce(places, view.asked, view.answer)

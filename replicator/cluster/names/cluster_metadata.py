@@ -134,13 +134,14 @@ class ClusterMetadata:
         self.rights = LogRights(
             self.transactions, inodes, membership, lambda: 0 if self.is_offline else self.settled_ns
         )
-        self.subscriptions = Subscriptions(etcd, self.transactions, inodes, cache_s)
+        calls = calls or PendingCalls()
+        self.subscriptions = Subscriptions(etcd, self.transactions, inodes, calls.hot, cache_s)
         self.namespace = Namespace(me, inodes.cache.remembered)
         self.settler = Settler(inodes, self.namespace, self.transactions)
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
-            self.transactions, self.namespace, inodes, local, holders, self.rights, self.subscriptions,
-            calls or PendingCalls(), cache_s=cache_s, has_lapsed=membership.has_lapsed,
+            etcd, self.transactions, self.namespace, inodes, local, holders, self.rights,
+            self.subscriptions, calls, cache_s=cache_s, has_lapsed=membership.has_lapsed,
             import_names=import_names, why_replaced=membership.why_replaced,
         )  # fmt: skip
         self._listings = self.catalog.access.listings
@@ -208,6 +209,7 @@ class ClusterMetadata:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.trimmer.run)
             nursery.start_soon(self.subscriptions.run)
+            nursery.start_soon(self.catalog.directories.run)
             is_started = is_settled = False
             while True:
                 if not is_started and self.cache.remembered(ROOT_NUMBER) is not None:

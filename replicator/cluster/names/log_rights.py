@@ -23,6 +23,7 @@ from typing import Protocol
 import msgspec
 import trio
 
+from fs.fuse.hot_directories import KERNEL_S, TICK_S
 from fs.threads import for_each
 from fs.types import ROOT_NUMBER, InodeNumber
 from replicator.cluster.etcd import Etcd, EtcdError, Kv, follow
@@ -41,8 +42,6 @@ NOTE = "log_right/"
 KEEP_S = 5.0  # two appends within this time earn the right, and this long without one ends it
 MIN_REST_S, MAX_REST_S = 0.1, 60.0  # no new right follows a recall for this long
 REVIEW_S = 0.25
-# The kernel may cache the path of such a log for the appends of one step. It rounds that up to its clock's tick.
-KERNEL_S, TICK_S = 0.02, 0.01
 MAX_RIGHTS, MAX_DEPTH = 256, 32
 
 

@@ -7,6 +7,7 @@ Invariants:
   (replicator.cluster.names.subscriptions).
 - A lookup reads the name and, in the same request, all directory names above it. If a directory has been replaced, the
   answer is the inode to which the path leads now.
+- A name in a directory to which this node has the right is not read (replicator.cluster.names.directory_rights).
 - A log to which this node has the right is not read. That of another node is recalled before a program sees it.
 """
 
@@ -23,6 +24,7 @@ from fs.metadata.database import FIRST_COOKIE
 from fs.threads import in_parts, let_others_run
 from fs.types import ROOT_NUMBER, Attr, DirEntry, InodeNumber
 from replicator.cluster.etcd import EtcdError
+from replicator.cluster.names.directory_rights import DirectoryRights
 from replicator.cluster.names.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import LEARNED_AT_ONCE
@@ -56,11 +58,13 @@ class NameReader:
         transactions: Transactions,
         inodes: Inodes,
         rights: LogRights,
+        directories: DirectoryRights,
         subscriptions: Subscriptions,
         calls: PendingCalls,
         cache_s: float,
     ) -> None:
         self._rights = rights
+        self._directories = directories
         self._subscriptions = subscriptions
         self._access = access
         self._transactions = transactions
@@ -79,6 +83,7 @@ class NameReader:
         self._read_s.clear()
         self._listed_s.clear()
         self._subscriptions.forget()
+        self._directories.forget()
 
     def _note_time(
         self, table: dict[InodeNumber, float], keys: Iterable[InodeNumber], now_s: float
@@ -108,16 +113,42 @@ class NameReader:
 
     async def look_up(self, parent: int, name: bytes, request: int) -> Attr | None:
         directory = self._inodes.ino(parent)
-        found = self._index.lookup(directory, name)
-        if found is not None:
-            if stat.S_ISDIR(found.mode):
-                ino = self._inodes.ino(found.ino)
-                is_cached = self._subscriptions.is_cached(ino, directory)
-                if is_cached and self._is_recent(self._read_s, ino):
-                    return found
-            elif self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino):
+        found = self._index.lookup(*(place := (directory, name)))
+        if found is not None and stat.S_ISDIR(found.mode):
+            ino = self._inodes.ino(found.ino)
+            if request:
+                self._calls.hot.note_lookup(parent, found.ino)
+            if self._subscriptions.is_cached(ino, directory) and self._is_recent(self._read_s, ino):
                 return found
-        return await self._access.look(self._look_up_in_etcd, parent, (directory, name), request)
+            return await self._access.look(self._look_up_in_etcd, parent, place, request)
+        if found and (self._rights.is_held(found.ino) or self._inodes.is_unpublished(found.ino)):
+            return found
+        if self._directories.vouches_for(place, found) and self._is_in_place(parent):
+            if found is not None:
+                self.note_current(self._inodes.ino(found.ino))
+            return found
+        found = await self._access.look(self._look_up_in_etcd, parent, place, request)
+        if request and self._cache_s:
+            self._directories.note_lookup(place)
+        return found
+
+    def _is_in_place(self, node: int) -> bool:
+        """Returns whether a directory has the name by which the kernel knows it."""
+        if (directory := self._inodes.ino(node)) == ROOT_NUMBER:
+            return True
+        is_named = self._inodes.node(directory) == node and bool(self._index.names(node))
+        return is_named and self._subscriptions.cached_s(directory) > 0
+
+    def unchanged_s(self, node: int) -> float:
+        """Returns how long the kernel may cache the name of an inode."""
+        valid_s = self._subscriptions.cached_s(self._inodes.ino(node))
+        return self._rights.unchanged_s(node) or (
+            valid_s and self._calls.hot.timeout_s(node, valid_s)
+        )
+
+    def note_current(self, ino: InodeNumber) -> None:
+        """Notes that the index has the attributes of an inode as etcd has them now."""
+        self._note_time(self._read_s, [ino], trio.current_time())
 
     async def _look_up_in_etcd(self, parent: int, place: Place, request: int) -> Attr | None:
         if not await self._read(place[0], place, recalls=bool(request)):
@@ -359,7 +390,7 @@ class NameReader:
         async def read() -> None:
             with contextlib.suppress(EtcdError):  # an error would also fail each path through it
                 await self.read_inode(ino)
-                self._note_time(self._read_s, [ino], trio.current_time())
+                self.note_current(ino)
 
         await self._access.unless_offline(read)
 

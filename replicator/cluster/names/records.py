@@ -7,6 +7,8 @@
     copy/<ino>/<arena>           the version that this arena has, complete and verified
     inbox/<arena>/<ino>          Record of a file that this arena stores or is to store; links 0: deleted
     _right/<dir>/<ino>           a log at any depth below it, to which a node may have the right; all its directories
+    _holder/<dir>/<arena>        a node that may have the right to this directory (cluster.names.directory_rights)
+    _recalled/<dir>              no node gets such a right; it ends with a lease
     _subscriber/<dir>/<id>       a node that may cache the name of this directory (cluster.names.subscriptions)
     _lister/<dir>/<id>           a node that may cache the names in this directory
     _notice/<arena>/<id>         names that this arena must read again
@@ -209,6 +211,14 @@ def right_key(directory: InodeNumber, ino: InodeNumber = NO_INODE) -> bytes:
     return b"_right/%016x/" % int(directory) + (b"%016x" % int(ino) if ino else b"")
 
 
+def holder_key(directory: InodeNumber, arena: int = 0) -> bytes:
+    return b"_holder/%016x/" % int(directory) + (b"%016x" % arena if arena else b"")
+
+
+def recalled_key(directory: InodeNumber) -> bytes:
+    return b"_recalled/%016x" % int(directory)
+
+
 def subscriber_key(directory: InodeNumber) -> bytes:
     return b"_subscriber/%016x/" % int(directory)
 
@@ -378,11 +388,24 @@ class View:
             if old.right_holder and key in self.writes:
                 new = self.writes[key]
                 has_name = new is not None and (new.ino, new.links) == (old.ino, old.links)
-                # where its copies are does not matter to the holder
-                is_same = has_name and new == replace(old, holders=new.holders, writer=new.writer)
-                if not (is_same or (has_name and old.right_holder == arena)):
+                if not (self._only_moves_copies(key) or (has_name and old.right_holder == arena)):
                     logs.append(old.ino)
         return logs
+
+    def _only_moves_copies(self, key: bytes) -> bool:
+        """Returns whether a write changes only where the copies of a file are, which disturbs no right."""
+        old, new = self._records.get(key), self.writes[key]
+        if old is None or new is None:
+            return False
+        return bool(new == replace(old, holders=new.holders, writer=new.writer))
+
+    def disturbed_directories(self) -> list[InodeNumber]:
+        """Returns the directories to which no other node may have the right during this change."""
+        names = (key for key in self.writes if key.startswith(b"name/"))
+        changed = {place_of(key)[0] for key in names if not self._only_moves_copies(key)}
+        # so no key of a dead holder outlives its directory
+        removed = (old.ino for old in self.lost_names().values() if old.is_dir)
+        return sorted(changed.union(ino for ino in removed if not self.writes.get(where_key(ino))))
 
     def lost_names(self) -> dict[Place, Record]:
         """Returns the names that no longer lead to their inodes, with the records that they had."""

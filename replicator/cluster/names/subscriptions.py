@@ -10,7 +10,7 @@ Invariants:
   subscriber caches nothing, and further calls do not wait for it.
 - A subscription costs a read no further request. All keys end with a short lease, so no node has to remove them.
 - Each key is used once. So a request that etcd executes late cannot end a newer subscription or notice.
-- Nodes of 0.8.0 send no notices, and get none. Their changes and their answers can be *cache_s* late.
+- A subscriber deletes a notice only when its kernel has forgotten the name too (fs.fuse.hot_directories).
 """
 
 import contextlib
@@ -24,6 +24,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 import trio
 
+from fs.fuse.hot_directories import HotDirectories
 from fs.types import InodeNumber
 from replicator.cluster.etcd import (
     RETRY_S,
@@ -113,8 +114,14 @@ class Subscriptions:
     """The subscriptions of this node, and the notices that it sends and gets. Without `run`, it caches no names."""
 
     def __init__(
-        self, etcd: Etcd, transactions: Transactions, inodes: Inodes, cache_s: float
+        self,
+        etcd: Etcd,
+        transactions: Transactions,
+        inodes: Inodes,
+        hot: HotDirectories,
+        cache_s: float,
     ) -> None:
+        self._hot = hot
         self._etcd = etcd
         self._transactions = transactions
         self._inodes = inodes
@@ -161,6 +168,11 @@ class Subscriptions:
         return (
             cached is not None and cached.parent == parent and trio.current_time() < cached.until_s
         )
+
+    def cached_s(self, directory: InodeNumber) -> float:
+        """Returns for how long this node would still know if another one took the name of a directory."""
+        cached = self._cached.get(directory)
+        return 0.0 if cached is None else max(0.0, cached.until_s - trio.current_time())
 
     def _lasts(self, subscription: _Subscription | None) -> bool:
         until_s = -math.inf if subscription is None else subscription.lease.until_s
@@ -240,6 +252,7 @@ class Subscriptions:
                     # in any case: a newer subscription may have taken its place
                     places.update(notice.places)
             await self._read_again(places)
+            await self._hot.expire()
             txn = Txn()
             for key in sorted(deleted):
                 txn.delete(key)

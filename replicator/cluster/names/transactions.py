@@ -8,6 +8,7 @@ Invariants:
   transaction has committed.
 - A worker that was replaced changes nothing any more: each transaction requires the epoch of the worker that sent it.
 - A change that would disturb the right of a node to a log recalls it first (replicator.cluster.names.recalls).
+- So does a change in a directory to which another node has the right (replicator.cluster.names.directory_recalls).
 - A fenced process changes nothing, also by a call that has waited (replicator.cluster.names.admission).
 """
 
@@ -40,6 +41,7 @@ from replicator.cluster.etcd import (
 )
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.admission import Readmission
+from replicator.cluster.names.directory_recalls import DirectoryRecalls
 from replicator.cluster.names.hard_mount import HardMount, is_reconnecting
 from replicator.cluster.names.journal_rows import MAX_OPERATIONS, send_with_rows
 from replicator.cluster.names.recalls import Recalls
@@ -82,6 +84,12 @@ class _Disturbs(Exception):
         self.view = view
 
 
+def _has_conflict(view: View, learner: Learner) -> bool:
+    """Returns whether a change is known to have failed because a key that it has read has changed."""
+    known = ((learner.get(key), revision) for key, revision in view.read.items())
+    return any(now is not None and now.revision != revision for now, revision in known)
+
+
 class Transactions:
     """Executes the changes of *me*. *fresh*: this is a new mount, to which the kernel resends no earlier requests.
 
@@ -114,6 +122,7 @@ class Transactions:
             return hard_mount.may_wait(waited_s)
 
         self.recalls = Recalls(self.send, membership, may_wait)
+        self.directories = DirectoryRecalls(self.send, self._grant, me.arena)
         self._node, self._arena = me
         self._epoch_key = epoch_key(me.name)
         self._ops = ops_head(me.name)
@@ -204,6 +213,9 @@ class Transactions:
     async def send(self, txn: Txn) -> TxnResult:
         """Executes a transaction for a call. Raises EtcdError."""
         return await self.hard_mount.until_answered(self._etcd.txn, txn)
+
+    async def _grant(self, ttl_s: int) -> int:
+        return await self.hard_mount.until_answered(self._etcd.grant, ttl_s)
 
     async def read_range(self, start: bytes, end: bytes, revision: int = 0) -> list[Kv]:
         """Reads keys for a call. Raises EtcdError."""
@@ -314,8 +326,12 @@ class Transactions:
                     continue
                 if view.disturbed_logs(self._arena):
                     raise _Disturbs(view)
-                if not view.writes or await self._execute(learner, view, op, slot, lease):
-                    return result
+                with self.directories.changing(view):
+                    if not view.writes or await self._execute(learner, view, op, slot, lease):
+                        return result
+                if not _has_conflict(view, learner):
+                    for directory in view.disturbed_directories():
+                        await self.directories.recall(directory)
                 for directory in view.moved_directories():
                     if await self.count(right_key(directory)):
                         raise _Disturbs(view)
@@ -344,6 +360,7 @@ class Transactions:
             txn.require_present(key)
         for head in (*view.empty, *map(right_key, view.moved_directories())):
             txn.require_absent(*below(head))
+        self.directories.require_none(txn, view.disturbed_directories())
         for key, value in view.writes.items():
             if value is None:
                 txn.delete(key)

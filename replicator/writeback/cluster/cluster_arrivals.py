@@ -2,6 +2,7 @@
 
 Invariants:
 - One transaction writes a name and the record of its object. It fails if another node has changed the name.
+- Another node may have the right to the directory. A change is done only when that right has ended.
 - No record stays without its name: the publisher would delete the object. So a change is followed to its end.
 """
 
@@ -17,6 +18,7 @@ from fs.storage.object_metadata import parse_metadata
 from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.cluster.names import records
+from replicator.cluster.names.directory_recalls import DirectoryRecalls
 from replicator.cluster.names.versions import arena_of, version_above
 from replicator.writeback.cluster.bucket_import import put_name
 from replicator.writeback.cluster.leader import Leader
@@ -42,6 +44,7 @@ class ClusterArrivals:
         self.is_unlisted = is_unlisted
         self._writers = writers
         self._etcd = etcd
+        self._recalls = DirectoryRecalls(etcd.txn, etcd.grant)
         self._leader = leader
         self._differences = publisher.differences
         self._index = publisher.transfer.index
@@ -68,7 +71,7 @@ class ClusterArrivals:
         txn = self._leader.transaction().require_present(records.where_key(place[0]))
         put_name(txn, place, new.attr._replace(ino=row.ino), new.target)
         txn.put(records.time_key(place[0]), records.encode(time.time_ns()))
-        if await self._commit(txn, *encode_object(row, InodeNumber(row.ino), digests)):
+        if await self._commit(txn, place, *encode_object(row, InodeNumber(row.ino), digests)):
             self._record(row)
             return True
         with index.transaction():
@@ -78,7 +81,7 @@ class ClusterArrivals:
         return False
 
     async def update(self, parent: int, name: bytes, old: Attr, new: Arrival) -> bool:
-        key = records.name_key(self._index.place(parent, name))
+        key = records.name_key(place := self._index.place(parent, name))
         txn, attr = self._leader.transaction(), new.attr
         if (before := await self._require_unchanged(txn, key, old)) is None:
             return False
@@ -92,7 +95,8 @@ class ClusterArrivals:
         )  # fmt: skip
         txn.put(key, records.encode(record))
         _release_copies(txn, before, record)
-        if not await self._commit(txn, *encode_object(new.record(0, version), record.ino, None)):
+        stored = encode_object(new.record(0, version), record.ino, None)
+        if not await self._commit(txn, place, *stored):
             return False
         self._record(new.record(self._index.node_ids.node(record.ino), version))
         return True
@@ -110,7 +114,7 @@ class ClusterArrivals:
             txn.require_absent(*below(records.names_head(record.ino)))
             txn.delete(records.time_key(record.ino)).delete(records.sub_key(place[0], record.ino))
         _release_copies(txn, record, records.replace(record, links=0))
-        return await self._commit(txn, records.where_key(record.ino), None)
+        return await self._commit(txn, place, records.where_key(record.ino), None)
 
     async def _is_written(self, key: str | None) -> bool:
         return any(each.key == key for each in await self._writers())
@@ -125,7 +129,9 @@ class ClusterArrivals:
         txn.require_revision(key, kv.revision)
         return record if (record.ino, record.version, record.links) == expected else None
 
-    async def _commit(self, txn: Txn, key: bytes, value: bytes | None) -> bool:
+    async def _commit(
+        self, txn: Txn, place: records.Place, key: bytes, value: bytes | None
+    ) -> bool:
         """Adds the change of a key, which shows the result if an answer is lost. Returns whether it has succeeded.
 
         Returns False when the term ends: the next one reads all records from etcd.
@@ -137,6 +143,7 @@ class ClusterArrivals:
                 try:
                     is_done = (await self._etcd.txn(txn)).succeeded
                     is_done = is_done or (await self._etcd.get(key))[0].value == value
+                    await self._recalls.recall(place[0])
                     await self._catch_up()
                     return is_done
                 except EtcdError:

@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import stat
+import threading
 import time
 
 import pytest
@@ -90,6 +91,39 @@ def test_calls_behind_barriers_have_the_results_of_one_machine(tops, tmp_path):
             assert result_of(call, top, name, other) == expected, (SEED, step, call, name, other)
             removals += was_directory and not (tmp_path / name).is_dir()
     assert removals > 3
+
+
+@BOTH_WAYS
+def test_a_busy_reader_sees_each_change_behind_a_barrier(tops, order):
+    """Its node has the right to the directory, and its kernel caches the path."""
+    here, there = tops[::order]
+    done, sweeps, name = threading.Event(), [], ""
+
+    def sweep():
+        while not done.is_set():
+            sweeps.append([(there / name / str(number)).exists() for number in range(64)])
+
+    def until_swept():
+        before = len(sweeps)
+        wait_until(lambda: len(sweeps) > before + 2, "the reader", interval_s=0.01)
+
+    changes = [
+        (lambda path: path.write_text("longer"), lambda path: path.stat().st_size == 6),
+        (lambda path: path.unlink(), lambda path: not path.exists()),
+        (lambda path: path.with_name("1").touch(), lambda path: path.with_name("1").exists()),
+        (lambda path: path.parent.rename(here / "moved"), lambda path: not path.parent.exists()),
+    ]
+    (reader := threading.Thread(target=sweep)).start()
+    try:
+        for name, (change, is_seen) in zip("abcd", changes, strict=True):
+            (here / name).mkdir()
+            (here / name / "0").write_text("old")
+            until_swept()
+            change(here / name / "0")
+            assert is_seen(there / name / "0"), name
+    finally:
+        done.set()
+        reader.join()
 
 
 @BOTH_WAYS

@@ -29,7 +29,7 @@ async def mounted(cluster, names="abc"):
 
 
 def keys_below(cluster, head):
-    return [key for key in cluster.etcd.model.keys if b"/" + head in key]
+    return [key for key in cluster.etcd.model.keys if head in key]
 
 
 @contextlib.contextmanager
