@@ -17,6 +17,7 @@ import ssl
 import struct
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
 from urllib.parse import unquote
 
 import hpack
@@ -99,6 +100,10 @@ class Connection:
         self._method = ""
         self._body = bytearray()
         self._is_last_block = False
+        self._trailers: tuple[bytes | None, dict[Any, Any]] = (
+            None,
+            {},
+        )  # each call ends with the same
         self._ending: Exception | None = None  # why the call gets no further message
 
     def close(self) -> None:
@@ -293,9 +298,16 @@ class Connection:
             self._end(ConnectionError("etcd has cancelled the call"))
 
     def _on_headers(self, *, ends_call: bool) -> None:
-        if not ends_call and min(self._header_block, default=0x80) >= 0x80:
-            return  # the block only refers to earlier headers, so it would not change the decoder
-        headers = dict(self._decoder.decode(self._header_block, raw=True))
+        block = self._header_block
+        only_refers = (
+            min(block, default=0x80) >= 0x80
+        )  # to earlier headers, so the decoder stays as it is
+        if only_refers and not ends_call:
+            return
+        if block != self._trailers[0]:
+            decoded = dict(self._decoder.decode(block, raw=True))
+            self._trailers = block if only_refers else None, decoded
+        headers = self._trailers[1]
         if ends_call and b"grpc-status" in headers:
             reason = unquote(bytes(headers.get(b"grpc-message") or b"etcd has ended the call"))
             self._end(CallFailed(int(headers[b"grpc-status"]), reason))
