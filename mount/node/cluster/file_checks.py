@@ -34,6 +34,7 @@ class FileChecks:
         self._holders = replicas.holders
         self._lost_files = replicas.lost_files
         self._busy_files = replicas.busy_files
+        self._next_shards = replicas.next_shards
         self._order = replicas.sync_order
         self._peer_server = replicas.peer_server
         self._queues = replicas.queues
@@ -43,6 +44,9 @@ class FileChecks:
     async def check_contents(self, attr: Attr, flags: int) -> None:
         """Verifies a replica before its first use, and finds older contents for a lost file. Raises FsError."""
         writes = flags & os.O_ACCMODE != os.O_RDONLY
+        if not writes:
+            await self._next_shards.before_open(attr)
+            attr = self._index.attr(attr.ino) or attr
         if attr.cached and self._locations.is_replica(attr):
             await self._first_use.require_intact(attr)
         if await self._lost_files.before_open(attr, writes=writes):

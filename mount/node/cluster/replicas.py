@@ -37,6 +37,7 @@ from replicator.replicas.growing_files import GrowingFiles
 from replicator.replicas.hold_requests import HoldServer
 from replicator.replicas.holders import HolderManager
 from replicator.replicas.locations import ReplicaLocations
+from replicator.replicas.next_shards import NextShards
 from replicator.replicas.open_versions import OpenVersions
 from replicator.replicas.peer_server import PeerServer
 from replicator.replicas.queue_progress import QueueProgress
@@ -45,6 +46,7 @@ from replicator.replicas.relocation import Relocator
 from replicator.replicas.replica_space import ReplicaSpace
 from replicator.replicas.report import ReplicaReport
 from replicator.replicas.shared_reads import SharedReads
+from replicator.replicas.small_copies import SmallCopies
 from replicator.save_pause import SavePause
 from replicator.saves.cluster.cluster_site import ClusterSite
 from replicator.saves.cluster.holder import Holder
@@ -231,6 +233,10 @@ class ClusterReplicas:
             metadata, locations, fetcher, peers, self.space, log_copier, self._turn_of,
             self.rules.any_fsync_waits, transfers=settings.transfers, has_lapsed=membership.has_lapsed,
         )  # fmt: skip
+        small_copies = SmallCopies(core.index, locations, fetcher, peers, self.space)
+        self.next_shards = NextShards(
+            metadata.inodes, locations, peers, small_copies, cache.manager.evictor
+        )
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
         has_spare_cores = self._cores.exist
         self.growing_files = GrowingFiles(

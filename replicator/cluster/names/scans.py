@@ -13,7 +13,6 @@ Invariants:
 
 import math
 import os
-import re
 import stat
 from collections import OrderedDict
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from dataclasses import dataclass, field
 import trio
 
 from fs.fuse.pending_calls import PendingCalls
+from fs.metadata.orders import usual_orders
 from fs.types import Attr, InodeNumber
 from replicator.cluster.names.etcd_access import EtcdAccess
 from replicator.cluster.names.inodes import Inodes
@@ -172,13 +172,9 @@ def _next_directories(
 ) -> list[InodeNumber]:
     """Returns the last visited directory, and those that are likely to follow. *names*: as they are listed."""
     recent = visited[-AHEAD_IN_ORDER:]
-    by_text = sorted(names, key=names.__getitem__)
-    by_number = sorted(
-        names, key=lambda ino: re.sub(rb"\d+", lambda digits: digits[0].zfill(20), names[ino])
-    )
     done, count = set(visited), MAX_AHEAD
     following = list(names)
-    for order in (following, by_text, by_number, by_text[::-1], by_number[::-1]):
+    for order in usual_orders(names):
         end = order.index(recent[-1]) + 1
         if order[:end][-len(recent) :] == recent:
             following, count = order[end:], AHEAD_IN_ORDER
