@@ -34,7 +34,7 @@ class HotDirectories:
 
     def note_lookup(self, parent: int, directory: int) -> None:
         now_s = trio.current_time()
-        use = self._uses[directory] = self._uses.pop(directory, None) or _Use(parent)
+        use = self._uses[directory] = self._uses.pop(directory, _Use(parent))
         use.lookups = use.lookups + 1 if now_s < use.used_s + PAUSE_S else 1
         use.parent, use.used_s = parent, now_s
         if len(self._uses) > MAX_DIRECTORIES:

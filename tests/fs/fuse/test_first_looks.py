@@ -12,11 +12,12 @@ import trio.testing
 
 from fs.fuse.exits import age_s
 from fs.fuse.first_looks import FirstLooks
+from fs.fuse.hot_directories import EVIDENCE, HotDirectories
 
 
-def looks_with(wait):
+def looks_with(wait, hot=None):
     """The number of each request is its thread."""
-    calls = SimpleNamespace(pid_of=lambda request: request)
+    calls = SimpleNamespace(pid_of=lambda request: request, hot=hot or HotDirectories())
     return FirstLooks(calls, SimpleNamespace(prefix="{}/".format), wait)
 
 
@@ -62,6 +63,26 @@ def test_processes_that_come_in_turns_share_an_answer_if_it_is_theirs_too(
     monkeypatch.setattr("fs.fuse.first_looks.age_s", lambda process: second_age_s)
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert len(asked) == asks
+
+
+def test_a_process_also_asks_for_the_path_that_the_kernel_has_cached():
+    asked, hot = [], HotDirectories()
+
+    async def wait(key):
+        asked.append(key)
+
+    async def main():
+        looks = looks_with(wait, hot)
+        for parent, directory in [(1, 2), (2, 3)] * EVIDENCE:
+            hot.note_lookup(parent, directory)
+            hot.timeout_s(directory, valid_s=1)
+        await looks.note(3, os.getpid())
+        assert asked == ["1/", "2/", "3/"]
+        await hot.expire()
+        await looks.note(3, os.getppid())
+        assert asked[3:] == ["3/"]
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_the_age_of_a_process_is_never_too_high():
