@@ -154,14 +154,18 @@ class Metrics:
         self._run_dir = run_dir
         self._vfs = node.vfs
         self._runs: list[RunReport] = []
+        self._rest_until_s = 0.0
 
     async def refresh(self) -> None:
         """Reads the runs for the next `collect`. In a cluster, only the elected node has them."""
-        keeper, runs = self._node.keeper, []
+        keeper, runs, began_s = self._node.keeper, [], trio.current_time()
+        if began_s < self._rest_until_s:
+            return
         if keeper is not None and keeper.book.is_open:
             with caller.set(ANYBODY), trio.move_on_after(2 * STEP_S):
                 runs = (await all_runs(self._node, confirms=False)).runs
-        self._runs = runs
+        # Frequent requests get at most a tenth of the worker's time.
+        self._runs, self._rest_until_s = runs, began_s + 10 * (trio.current_time() - began_s)
 
     def collect(self) -> Iterator[Metric]:
         """Yields all metrics with their current values."""

@@ -167,8 +167,13 @@ async def whole_saves(node: Node, request: CheckpointsRequest, job: Job) -> Chec
     return answer
 
 
-async def kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> KeptSaves:
-    """Returns the saves of a series that are safe now. *saves*: all that have files."""
+async def kept_saves(
+    node: Node, series: KeptSeries, saves: list[Save], *, is_brief: bool = False
+) -> KeptSaves:
+    """Returns the saves of a series that are safe now. *saves*: all that have files.
+
+    *is_brief*: without a comparison with all that their writers have done, which takes long.
+    """
 
     def is_uploaded(file: SavedFile) -> bool:
         ino, uploads = node.core.index.node_ids.node(file.ino), node.uploads
@@ -181,7 +186,7 @@ async def kept_saves(node: Node, series: KeptSeries, saves: list[Save]) -> KeptS
         return KeptSave(_shown_key(node, kept.largest().key), kept.saved_ns, is_partial)
 
     record, last = series.record, saves[-1]
-    unwritten = (await _unwritten(node, series, last))[:MAX_LISTED]
+    unwritten = (await _unwritten(node, series, last, is_brief=is_brief))[:MAX_LISTED]
     lengths_ns = (save.length_ns for save in saves if save.is_complete)
     lengths_s = [length / 1e9 for length in lengths_ns if length is not None][-TIMED_SAVES:]
     files = last.data() or last.written.values()
@@ -234,7 +239,7 @@ def _late_files(saves: list[Save], kept: WholeSave) -> Iterator[SavedFile]:
             yield from (file for file in files if file.id not in then and file.key not in others)
 
 
-async def _unwritten(node: Node, series: KeptSeries, save: Save) -> list[str]:
+async def _unwritten(node: Node, series: KeptSeries, save: Save, *, is_brief: bool) -> list[str]:
     """Returns the files that the last save lacks: optimizer.pt if only model.pt is new, or critic/ after actor/."""
     keeper, files = _keeper(node), save.data()[:SAMPLED_FILES]
     if (verdict := save.verdict).is_unfinished:
@@ -252,7 +257,7 @@ async def _unwritten(node: Node, series: KeptSeries, save: Save) -> list[str]:
         names = series.history.missing_names(save, needs_habit=save.is_complete)
         if missing := [key for key in names if not is_best(key)]:
             return missing
-    for writer in keeper.book.writers.authors(files):
+    for writer in () if is_brief else keeper.book.writers.authors(files):
         case = (
             None if writer.has_ended_well else await keeper.previewer.compare_alone(series, writer)
         )

@@ -139,12 +139,11 @@ async def _active_row(node: Node, series: KeptSeries) -> _Series | None:
     ]
     save = (usable or named or saves)[-1]
     files = save.data() or list(save.written.values())
-    is_proven = save.is_complete and not (
-        save.doubt or (save in named and history.deletion_in(save))
-    )
+    lacks_files = save in named and (history.deletion_in(save) or history.missing_names(save))
+    is_proven = save.is_complete and not (save.doubt or lacks_files)
     whole = WholeSave(save.label, save.saved_ns, tuple(files), habit=save.habit)
     keys, in_ram, in_store = [whole.largest().key], record.ram.safe, record.store.safe
-    kept = await kept_saves(node, series, saves)
+    kept = await kept_saves(node, series, saves, is_brief=True)
 
     def describe(tier: WholeSave | None, shown: KeptSave) -> tuple[NamedSave | None, bool]:
         """Returns the save of a tier, and whether it is the newest."""
