@@ -117,6 +117,13 @@ MENDED = {
     "the temporary file of the next save counts for a whole one": ("resized", 2098, 79),
     "a torn state goes back by two versions": ("rewritten", 2080, 58),
 }
+# Kills whose recovery still does harm.
+KNOWN_FAULTS = {
+    "the new state_3000.json of a resumed job looks like a crash.txt": ("resized", 5007, 120),
+    "a whole save leaves with its renamed directory": ("trials", 5012, 76),
+    "the last deletion of a trial is undone": ("trials", 6010, 30),
+    "a job with an early state no longer resumes": ("early-state", 6047, 11),
+}
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
 # The faults among the kills of these seeds. The aim is none, so the counts may only fall.
@@ -195,6 +202,14 @@ def test_a_finished_deletion_stays_although_the_job_usually_deletes_first(kind, 
     record = job.recorded(done)
     assert job.script.calls[done - 1].kind in ("unlink", "rmdir")
     assert record.recovered(record.decision(job.script.fails_at_s))[0] is None
+
+
+@pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
+@pytest.mark.parametrize("name", KNOWN_FAULTS)
+def test_a_rare_kill_does_no_harm(name):
+    kind, seed, done = KNOWN_FAULTS[name]
+    job = (KilledWorkload if kind in WORKLOADS else KilledJob)(kind, seed)
+    assert set(job.faults(done)) <= {NO_RESUME}
 
 
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():
