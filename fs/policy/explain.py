@@ -69,6 +69,7 @@ def _explain_settings(numbered: NumberedRule, group: Group | None) -> list[str]:
             lines.append("the other checkpoints of the series are not uploaded")
         else:
             lines.append("skipped if a newer checkpoint replaces it before that")
+        lines.append("the last checkpoint of a job is uploaded when the job has ended")
     if rule.max_age and numbered.by_group:
         lines.append(
             f"the newest checkpoint is uploaded at the latest when data is {rule.max_age} old"

@@ -4,7 +4,7 @@ Invariants:
 - A checkpoint is uploaded as a whole or not at all, the newest one first. A delta goes with its chain
   (fs.checkpoints.succession).
 - The next checkpoint waits for the keeper's target (replicator.saves), also if the job has deleted that.
-- Files that a user asks for are uploaded whatever the rules say.
+- Files that a user asks for are uploaded whatever the rules say. So is the last save of a job, except under `never`.
 """
 
 import stat
@@ -30,6 +30,7 @@ from fs.posix.overrides import Overrides
 from fs.types import Attr
 from replicator.saves.book import KeptSeries, SeriesBook
 from replicator.writeback.planning.differences import Difference, Differences
+from replicator.writeback.planning.finished_jobs import has_finished
 from replicator.writeback.planning.plan import RENAMED
 
 REMOVAL_NS = 10**9  # a checkpoint that has lost a file since then is probably being removed
@@ -211,7 +212,7 @@ class Schedule:
         changed |= series.review(
             numbered,
             now_ns,
-            retry_now=self.draining,
+            retry_now=self.draining or self._has_finished(self._rules[name], now_ns),
             is_busy=is_busy,
             is_whole=lambda checkpoint: self.book.is_complete(name, _label_of(checkpoint)),
         )
@@ -226,6 +227,17 @@ class Schedule:
             self._series.save(name)
         if not any(self._is_busy(seen.name) for seen in series.groups):
             del self._rules[name]  # until the next checkpoint is saved
+
+    def _has_finished(self, key: str, now_ns: int) -> bool:
+        """Returns whether a rule that waits for a time or a count has seen the last save of a job."""
+        numbered, group = self.place(key)
+        if numbered.persist.mode not in (PersistMode.INTERVAL, PersistMode.NTH):
+            return False
+        kept = self.book.named(group.series) if group else self.book.series_of(key)
+        has_no_deadline = numbered.persist.mode is PersistMode.NTH
+        return has_finished(
+            self.book, kept, self._changed_ns(key), now_ns, may_guess=has_no_deadline
+        )
 
     def forget(self, name: str) -> None:
         """Forgets which checkpoints of a removed series were chosen."""
@@ -355,7 +367,7 @@ class Schedule:
         if not is_interval or found.old is None:
             return UPLOAD
         left_ns = found.old.at_ns + numbered.persist.every_ns - now_ns
-        if left_ns <= 0:
+        if left_ns <= 0 or self._has_finished(found.key, now_ns):
             return UPLOAD
         return UploadDecision(
             UploadAction.HOLD,
