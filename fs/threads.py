@@ -10,8 +10,11 @@ import logging
 import mmap
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from typing import cast
 
 import trio
+
+from fs.fair_limiter import Limiter
 
 log = logging.getLogger("ckptfs.threads")
 
@@ -97,7 +100,7 @@ async def run_in_thread[*Ts, T](
     function: Callable[[*Ts], T],
     *args: *Ts,
     abandon_on_cancel: bool = False,
-    limiter: trio.CapacityLimiter | None = None,
+    limiter: Limiter | None = None,
 ) -> T:
     """Calls *function* like trio.to_thread.run_sync, but waits and retries while no thread can be started."""
     results: list[T] = []
@@ -111,8 +114,9 @@ async def run_in_thread[*Ts, T](
 
     while True:
         try:
+            slots = cast("trio.CapacityLimiter | None", limiter or _spare_for(function))
             await trio.to_thread.run_sync(  # noqa: TID251
-                call, abandon_on_cancel=abandon_on_cancel, limiter=limiter or _spare_for(function)
+                call, abandon_on_cancel=abandon_on_cancel, limiter=slots
             )
         except RuntimeError as error:
             if "start new thread" not in str(error):

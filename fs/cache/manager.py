@@ -12,6 +12,7 @@ from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
 from fs.cache.space.admission import Admission
+from fs.cache.space.bulk_writes import BulkWrites
 from fs.cache.space.eviction import Evictor
 from fs.cache.space.free_space import FreeSpace
 from fs.cache.space.overflow_spill import OverflowSpiller
@@ -67,6 +68,7 @@ class CacheManager:
             options.full_wait_s,
             saves_fit=options.saves_fit,
             spiller=self.spiller,
+            bulk=None if disk else BulkWrites(index, objects, self.evictor, owner),
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

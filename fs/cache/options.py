@@ -56,6 +56,21 @@ class CacheOwner:
         *has_room_left*: that is only a forecast, and no writer waits yet.
         """
 
+    def shares_uploads(self, key: str, ino: int) -> bool:
+        """Returns whether a file will be uploaded, from a mount that may serve several runs."""
+        return False
+
+    def is_in_checkpoint(self, key: str) -> bool:
+        """Returns whether a key belongs to a numbered checkpoint."""
+        return False
+
+    def is_uploading(self) -> bool:
+        """Returns whether this node is sending requests that the store answers."""
+        return False
+
+    async def hurry_upload(self, ino: int) -> None:
+        """Lets a file be uploaded without a wait for a cut."""
+
     def uses_passthrough(self, ino: int) -> bool | None:
         """Returns whether the kernel writes to a file directly. None: the file is not open."""
         return None

@@ -5,10 +5,11 @@ and the store keeps no part with other contents.
 """
 
 import os
+from collections.abc import Callable
 
 import xxhash
 
-from fs.storage.base import ObjectChanged
+from fs.storage.base import PIECE_BYTES, ObjectChanged
 from fs.storage.checksums import MIN_BLOCK_BYTES
 
 READ_BYTES = 256 << 10  # small enough to stay in the CPU cache between reading, hashing and sending
@@ -26,6 +27,7 @@ class FileBody:
         self.fd = fd
         self.offset = offset
         self.is_abandoned = False  # then *fd* may be closed, or be another file
+        self.pause: Callable[[], None] = lambda: None  # called after each PIECE_BYTES
         self._length = length
         self._position = 0
         self._hash = xxhash.xxh3_128()
@@ -52,6 +54,8 @@ class FileBody:
         HTTP libraries ask for small pieces, which are slow. The result is valid until the next call, because a new
         buffer for each piece would cost more than reading into it.
         """
+        if self._position and not self._position % PIECE_BYTES and self._position < self._length:
+            self.pause()
         piece_bytes = MIN_BLOCK_BYTES - (self.offset + self._position) % MIN_BLOCK_BYTES
         wanted = max(0, min(READ_BYTES, piece_bytes, self._length - self._position)) if size else 0
         view = self._buffer[:wanted]

@@ -17,6 +17,7 @@ from collections.abc import Callable
 
 import trio
 
+from fs.fair_limiter import FairLimiter, Limiter
 from fs.storage.base import ObjectStore, as_directory
 from fs.storage.body import FileBody
 from fs.threads import raise_first, run_in_thread
@@ -32,10 +33,10 @@ PARTS_PER_REPEAT, MAX_SAVED_REPEATS = 10, 4
 class PartRequests:
     """Sends parts to *store*, each in a thread and with a slot of *limiter*."""
 
-    def __init__(self, store: ObjectStore, limiter: trio.CapacityLimiter) -> None:
+    def __init__(self, store: ObjectStore, limiter: Limiter) -> None:
         self._is_directory = as_directory(store) is not None
         self._slots = limiter
-        self._threads = trio.CapacityLimiter(2 * limiter.total_tokens)  # with the abandoned ones
+        self._threads = trio.CapacityLimiter(3 * limiter.total_tokens)  # with the abandoned ones
         self._recent = deque[tuple[float, int]](maxlen=RECENT_PARTS)  # seconds and bytes
         self._credit_parts = 0
 
@@ -43,6 +44,7 @@ class PartRequests:
         """Calls *put* with a new body, and once more if that is late. Returns the ETag, or raises as *put* does."""
         async with self._slots:
             body, began_s = new_body(), trio.current_time()
+            body.pause = self._give_way
             if self._is_directory:
                 return await run_in_thread(put, body, limiter=self._threads)
             etag = await self._unless_late(put, body)
@@ -52,6 +54,11 @@ class PartRequests:
         self._recent.append((trio.current_time() - began_s, len(body)))
         self._credit_parts = min(self._credit_parts + 1, MAX_SAVED_REPEATS * PARTS_PER_REPEAT)
         return etag
+
+    def _give_way(self) -> None:
+        """Blocks while the link is needed for another run."""
+        if isinstance(self._slots, FairLimiter) and self._slots.is_shared:
+            trio.from_thread.run(self._slots.give_way)
 
     async def _request(self, put: Callable[[FileBody], str], body: FileBody) -> str:
         try:

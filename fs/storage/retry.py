@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from fs.fair_limiter import Limiter
 from fs.storage.base import (
     ObjectChanged,
     ObjectMissing,
@@ -130,7 +131,7 @@ class StoreCaller:
     *limiter* bounds the number of concurrent calls.
     """
 
-    def __init__(self, limiter: trio.CapacityLimiter) -> None:
+    def __init__(self, limiter: Limiter) -> None:
         self.limiter = limiter
         self.troubles: dict[str, UploadProblem] = {}
         # keys for which `attempt` takes a lack of space for a refusal, and after how long
@@ -172,7 +173,7 @@ class StoreCaller:
         key: str,
         action: str,
         function: Callable[[], T],
-        limiter: trio.CapacityLimiter | None = None,
+        limiter: Limiter | None = None,
     ) -> T:
         """Returns the result of *function*. Raises only ObjectMissing, ObjectChanged and UploadMissing."""
         request = partial(run_in_thread, function, limiter=limiter or self.limiter)

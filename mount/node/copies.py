@@ -25,6 +25,7 @@ import trio
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.options import CacheOwner
+from fs.cache.space.bulk_writes import STALL_S
 from fs.errors import FsError
 from fs.metadata.paths import ObjectKeys
 from fs.metadata.usage import is_preview
@@ -335,6 +336,27 @@ class Copies(CacheOwner):
         owner = self._uploads.schedule if self._publishing is None else self._publishing.leader
         owner.has_memory_pressure, owner.has_room_left = has_memory_pressure, has_room_left
         self._uploads.publisher.reconsider()
+
+    def shares_uploads(self, key: str, ino: int) -> bool:
+        if self._uploads is None or self._core.resources.is_job:
+            return False
+        return not self._uploads.schedule.is_excluded(key, ino)
+
+    def is_in_checkpoint(self, key: str) -> bool:
+        return self._uploads is not None and self._uploads.schedule.place(key)[1] is not None
+
+    def is_uploading(self) -> bool:
+        if self._uploads is None:
+            return False
+        transfer, store = self._uploads.transfer, self._uploads.metered_store
+        is_busy = transfer.caller.limiter.borrowed_tokens or any(self._uploads.publisher.uploads)
+        return bool(is_busy) and not transfer.caller.troubles and store.silent_for_s() < STALL_S
+
+    async def hurry_upload(self, ino: int) -> None:
+        with trio.move_on_after(STALL_S), contextlib.suppress(FsError):
+            for key in self._core.paths.keys(ino):
+                if self.shares_uploads(key, ino):
+                    await self.persist(key)
 
     def uses_passthrough(self, ino: int) -> bool | None:
         return self._kernel.uses_passthrough(ino)

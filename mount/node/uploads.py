@@ -8,6 +8,7 @@ import trio
 
 from fs.checkpoints.kinds import LOG, OF_SAVE, kind_of
 from fs.errors import CkptfsError
+from fs.fair_limiter import FairLimiter
 from fs.metadata.object_table import StoredObject
 from fs.posix.names import KeyChecks
 from fs.storage.base import as_directory
@@ -85,7 +86,7 @@ class Uploads:
             core.paths,
             MultipartTable(core.index),
             claim.store,
-            StoreCaller(trio.CapacityLimiter(settings.transfers)),
+            StoreCaller(FairLimiter(settings.transfers)),
             cycles.snapshots.stand_in(),
             resources.fault,
             sizes,

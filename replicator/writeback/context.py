@@ -11,6 +11,7 @@ import trio
 
 from fs.cache.arena import Arena
 from fs.cache.open_files import OpenFiles
+from fs.fair_limiter import FairLimiter
 from fs.metadata.catalog import no_fault
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
@@ -243,8 +244,8 @@ class TransferContext:
     def own_parts(self) -> PartRequests:
         """Sends the publisher's own parts. In a cluster they must not delay requests for other nodes."""
         limiter = self.caller.limiter
-        if self.remote is not None:
-            limiter = trio.CapacityLimiter(limiter.total_tokens)
+        if self.remote is not None and isinstance(limiter, FairLimiter):
+            limiter = FairLimiter(limiter.total_tokens, beside=limiter)
         return PartRequests(self.store, limiter)
 
     @property

@@ -3,6 +3,7 @@
 Invariants:
 - Each unit has its own rounds, side by side. The mount of a job is one unit. Otherwise each top-level directory is one,
   and so is everything at the top, unless they are joined (replicator.writeback.cutting.scopes).
+- Units take turns at the slots for requests (fs.fair_limiter).
 - A cut is published as a whole, even if the files change meanwhile. After an error or a crash, the next round starts
   from a new one.
 - A file that a user or a rule with `fsync` waits for does not wait for a round, if no pointer can name it. Nor does a
@@ -19,6 +20,7 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.kinds import LOG, kind_of
+from fs.fair_limiter import FairLimiter, Run, current_run
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction
 from fs.storage.base import SPARE, as_directory
@@ -119,7 +121,7 @@ class Publisher:
         self._planner = Planner(
             transfer, schedule, self.differences, self.inheritance.waits_for_directory
         )
-        self.extra_steps = trio.Semaphore(int(transfer.caller.limiter.total_tokens) - 1)
+        self.extra_steps = FairLimiter(int(transfer.caller.limiter.total_tokens) - 1)
         self._abandoned = AbandonedUploads(transfer, self._is_wanted)
         self._aborting = trio.Lock()
         self._swept: set[int] = set()  # the entries of uploads at which a drain has looked
@@ -425,6 +427,7 @@ class Publisher:
 
     async def _run_round(self, unit: str) -> None:
         """Runs one round, and the next one at once if this one has changed something."""
+        current_run.set(Run(unit))
         has_changed, changes_of = None, self.differences.of
         synced = [ino for ino in self.synced if any(one.unit == unit for one in changes_of(ino))]
         try:
@@ -554,6 +557,7 @@ class Publisher:
                 yield key
 
     async def _upload_now(self, found: Difference) -> None:
+        current_run.set(Run(found.unit, found.is_of_save))
         try:
             writers = self._new_writers(found.unit, is_alone=True)
             file = SingleFile(

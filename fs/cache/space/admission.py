@@ -21,6 +21,7 @@ Invariants:
   move.
 - A writer waits for `full_wait_s`, or longer (fs.cache.space.room_waits). Then deleted files that are pinned or held
   give up their memory, and writers wait for up to FREEING_S until it is free.
+- A file of a data set waits sooner, and gets no passthrough then (fs.cache.space.bulk_writes).
 - A writer that has been idle for some seconds is expected to write nothing more, unless it waits for space.
 """
 
@@ -39,6 +40,7 @@ from fs.cache.file_sizes import LARGE_BYTES, MARGIN, FileSizes, shape_of, withou
 from fs.cache.lanes import PlainReason
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOwner
+from fs.cache.space.bulk_writes import BulkWrites, Source
 from fs.cache.space.eviction import Evictor
 from fs.cache.space.shortages import Outcome, Shortages
 from fs.cache.space.spill import Spiller
@@ -82,6 +84,8 @@ class _Writer:
     may_outgrow: bool = False  # it must be able to move to the disk
     is_reported: bool = False
     flushed_bytes: int = 0
+    source: Source | None = None
+    is_held: bool = False  # until its source has a shorter backlog
 
 
 class Admission:
@@ -98,7 +102,9 @@ class Admission:
         *,
         saves_fit: bool = False,
         spiller: Spiller | None = None,
+        bulk: BulkWrites | None = None,
     ) -> None:
+        self._bulk = bulk
         self.shortages = Shortages()
         self._spiller = spiller
         self._saves_fit = saves_fit
@@ -129,6 +135,11 @@ class Admission:
         writer = self._writers[ino]
         if self._owner.uses_passthrough(ino) is not None or writer.is_on_disk:
             return
+        if self._bulk is not None and not writer.written:
+            writer.source = source = self._bulk.source_of(ino, writer.path)
+            if source and await self._bulk.must_wait(source, *self._sizes_for(source)):
+                writer.is_held = True
+                return
         has_disk = self._spiller is not None and not self._spiller.disk.has_failed
         is_local = has_disk and self._arena.overflow is None
         steady_bytes = self._steady_sizes.size_of(writer.path) if is_local else None
@@ -157,6 +168,11 @@ class Admission:
         if self._free_bytes < needed_bytes and is_large and await self._begin_on_disk(ino, writer):
             writer.uses_passthrough = await self._secure_disk(ino, writer, steady_bytes)
         self._sum_expected()
+
+    def _sizes_for(self, source: Source) -> tuple[int, int]:
+        """Returns the expected size of the open files of a source, and the size of the arena."""
+        writers = (writer for writer in self._writers.values() if writer.source == source)
+        return sum(max(one.predicted or 0, one.written) for one in writers), self._size_bytes
 
     async def _secure_disk(self, ino: int, writer: _Writer, steady_bytes: int | None) -> bool:
         """Returns whether a new file on the disk may get passthrough, because it will not have to return to RAM."""
@@ -212,6 +228,8 @@ class Admission:
             return False
         if self._arena.is_on_disk(ino):
             return self._try_reserve_on_disk(ino, size)
+        if ino in self._writers and self._writers[ino].is_held:
+            return False
         if self._free_bytes - self._reserved_bytes < size:
             if not self._arena.has_size_limit:
                 self._free_bytes = self._arena.space().free_bytes
@@ -273,6 +291,9 @@ class Admission:
 
     async def wait_for_space(self, ino: int, size: int, deadline_s: float) -> bool:
         """Requests space and waits for it. Returns False if there is none before *deadline_s* (trio's clock)."""
+        if self._bulk and (held := self._writers.get(ino)) and held.is_held and held.source:
+            await self._bulk.wait(held.source, *self._sizes_for(held.source))
+            held.is_held, deadline_s = False, trio.current_time() + self.full_wait_s
         began_s = checked_s = trio.current_time()
         if (
             began_s > self._evictor.waits.end_s(deadline_s) + RECHECK_S
@@ -436,7 +457,9 @@ class Admission:
 
     def _learn_size(self, ino: int) -> None:
         writer = self._writers.pop(ino)
-        self._sizes.learn(writer.shape, self._used_bytes(ino))
+        self._sizes.learn(writer.shape, used_bytes := self._used_bytes(ino))
+        if self._bulk is not None and writer.source is not None:
+            self._bulk.note_closed(writer.source, ino, used_bytes)
         if writer.flushed_bytes:
             self._steady_sizes.learn(writer.path, writer.flushed_bytes)
 
@@ -473,7 +496,7 @@ class Admission:
 
     def _expected_of(self, ino: int, writer: _Writer, *, uses_passthrough: bool) -> int:
         """Returns how much a writer may still write. The estimate is high for passthrough, which cannot be delayed."""
-        if writer.is_on_disk:
+        if writer.is_on_disk or writer.is_held:
             return 0
         now_s, predicted, written = time.monotonic(), writer.predicted, writer.written
         idle_s = IDLE_S if predicted is None else IDLE_PREDICTED_S

@@ -47,7 +47,7 @@ READ_ROOM_WAIT_S = 5.0  # for the confirmation of files that are evicted for a r
 BATCH_FILES = 1000  # confirmed in one request
 LOOKUP_FILES = 600  # whose copies are looked up at once, if no file is known to be durable
 DROP_BYTES = 32 << 20  # of cached blocks, in one step of the event loop
-_NOT_DURABLE = "it is not durable yet"
+NOT_DURABLE = "it is not durable yet"
 
 _SQL_CACHED = f"""
 SELECT i.ino,i.blocks,max(i.mtime_ns,i.atime_ns) FROM inode i
@@ -387,7 +387,7 @@ class Evictor:
                     continue
                 is_evictable = in_table and not self._open_files.is_open(ino)
                 reason = None if is_evictable else self.reason_to_keep(ino)
-                if reason in (None, _NOT_DURABLE):
+                if reason in (None, NOT_DURABLE):
                     used_ns = max(changed_ns, self._open_files.last_used_ns(ino))
                     eviction_class = self._owner.eviction_class(ino)
                     candidate = Candidate(ino, blocks * BLOCK_BYTES, used_ns, eviction_class)
@@ -410,7 +410,7 @@ class Evictor:
             return "it is open"
         is_durable = self._objects.is_durable(ino, attr.version)
         if not self._owner.is_clean(ino) or not is_durable:
-            return _NOT_DURABLE
+            return NOT_DURABLE
         if self._owner.eviction_class(ino) >= EvictionClass.PINNED:
             return "it is pinned"
         return None
@@ -435,7 +435,7 @@ class Evictor:
             elif reasons[ino] is None:
                 reason = self.reason_to_keep(ino)
                 # it counts as not durable once its object was found to be missing
-                if reason in (None, _NOT_DURABLE):
+                if reason in (None, NOT_DURABLE):
                     reason = "the store does not confirm that it has the file"
                 reasons[ino] = reason
         return [reasons[ino] for ino in inos]

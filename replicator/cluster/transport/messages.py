@@ -22,6 +22,7 @@ import msgspec
 import xxhash
 
 from fs.errors import CkptfsError
+from fs.fair_limiter import Run
 from fs.storage.base import MAX_HALVINGS
 from fs.storage.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
 from fs.types import InodeNumber
@@ -267,6 +268,7 @@ class FileOrder(msgspec.Struct, frozen=True):
     meta: dict[str, str] = {}
     stores_table: bool = False
     source: CopySource | None = None
+    run: Run = Run()
 
     @property
     def id(self) -> int:

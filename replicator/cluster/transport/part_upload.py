@@ -11,6 +11,7 @@ from functools import partial
 
 import trio
 
+from fs.fair_limiter import Limiter
 from fs.storage.base import ObjectChanged, ObjectStore, StoreError, StoreRefused, UploadMissing
 from fs.storage.body import FileBody
 from fs.storage.checksums import Digests, hash_file
@@ -32,7 +33,7 @@ class PartSender:
     def __init__(
         self,
         store: ObjectStore,
-        limiter: trio.CapacityLimiter,
+        limiter: Limiter,
         priority: PeerPriority | None = None,
     ) -> None:
         self.priority = priority or PeerPriority()

@@ -19,6 +19,7 @@ from typing import Protocol, cast
 import msgspec
 import trio
 
+from fs.fair_limiter import FairLimiter, current_run
 from fs.storage.base import (
     CopyingStore,
     ObjectChanged,
@@ -107,7 +108,7 @@ class FileUploader:
         self._caller = caller
         self._start_task = start_task
         self._jobs: dict[int, _Job] = {}
-        self._turn = trio.StrictFIFOLock()
+        self._turn = FairLimiter(1)
         self._copying = trio.CapacityLimiter(caller.limiter.total_tokens)  # it takes no bandwidth
 
     # polls
@@ -166,6 +167,7 @@ class FileUploader:
     # orders
 
     async def _run(self, job: _Job) -> None:
+        current_run.set(job.order.run)
         with job.scope:
             try:
                 job.report.outcome, job.report.problem = await self._outcome_of(job)

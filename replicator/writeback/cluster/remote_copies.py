@@ -14,6 +14,7 @@ import trio
 
 from fs.cache.pins import VersionId
 from fs.errors import FsError
+from fs.fair_limiter import current_run
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import TEMPORARY, ObjectMissing, StoreError, TransferDamaged
 from fs.storage.checksums import Digests, digest
@@ -100,7 +101,9 @@ class RemoteCopies:
         known, meta = self._known_digests(attr), metadata_of(attr, None)
         version = self._index.version_id(attr.ino, attr.version)
         whole = b"" if known is None else known.whole
-        order = FileOrder(*version, whole, key, part_bytes=part_bytes, meta=meta)
+        order = FileOrder(
+            *version, whole, key, part_bytes=part_bytes, meta=meta, run=current_run.get()
+        )
         report = await self._upload(order, attr, lambda sent_bytes: None, is_here=is_here)
         if report is None or report.checksums is None:
             return None
@@ -122,7 +125,11 @@ class RemoteCopies:
         upload = entry.whole, entry.key, entry.upload_id, entry.part_bytes, is_resumed
         number = self._index.node_ids.ino(attr.ino)
         order = FileOrder(
-            number, attr.version, *upload, stores_table=self._is_table_free(entry.key)
+            number,
+            attr.version,
+            *upload,
+            stores_table=self._is_table_free(entry.key),
+            run=current_run.get(),
         )
         report = await self._upload(order, attr, on_progress, is_here=is_here)
         return None if report is None else (report.etags, report.piece_table)

@@ -316,8 +316,7 @@ class Cuts:
         return [
             path
             for path in self._schedule.awaited
-            if differences.count(path)
-            and (not path or name in map(differences.unit_of, (path, path + "/")))
+            if differences.count(path) and (not path or name in differences.units_below(path))
         ]
 
     def _patience_s(self, unit: _Unit, signs: SaveSigns, awaited: list[str]) -> float:

@@ -1,11 +1,13 @@
 """Joins the units that belong to one run, so that they get the same cuts.
 
 Each top-level directory begins as a unit of its own, so that one job's uploads do not wait for another's.
+So does a user's directory below it, once it shares that unit with changes of another user.
 
 Invariants:
 - Units are joined if one process that saves weights writes in them, or a directory moves from one to the other.
 - Units are joined if processes of one user save into them in step, and pause together: ppo/ and ppo_critic/.
 - A unit is also joined with those that have synced files of its user, unless different processes save in both.
+- While a directory is renamed, removed or changes its rights, it is joined with the units below it.
 - A key changes its unit only while no round has a snapshot of that.
 """
 
@@ -17,6 +19,7 @@ import trio
 
 from fs.checkpoints.aside import is_aside
 from fs.checkpoints.kinds import LOG, kind_of
+from fs.metadata.paths import directory_of, paths_above
 from fs.metadata.usage import usage_of
 from fs.writers.writes import SECOND_NS, Kind, Write, Writer, WriterId
 from replicator.saves.recovery_rules.partners import saving_together
@@ -27,6 +30,7 @@ from replicator.writeback.planning.differences import TOP, Differences
 
 RECENT = 32  # changes of a unit, and of a process
 JOINED_S = 3600.0  # after the last save
+NESTED_S = 1.0
 
 
 class Scopes:
@@ -52,7 +56,11 @@ class Scopes:
         if self._differences.is_one_unit:
             return True
         of_run = self._written_with(unit) | self._synced_with(unit)
-        for others, for_s in (of_run, JOINED_S), (self._moved_with(unit), 0.0):
+        for others, for_s in (
+            (of_run, JOINED_S),
+            (self._nested_with(unit), NESTED_S),
+            (self._moved_with(unit), 0.0),
+        ):
             units = {unit, *others}
             first = min(units, key=lambda one: (one != TOP, not self._is_busy(one), one))
             if len(units) > 1 and not any(map(self._is_busy, units - {first})):
@@ -67,6 +75,11 @@ class Scopes:
 
     def divide_idle(self, running: Container[str]) -> None:
         """Ends the joins whose time is over. *running*: the units with a round."""
+        differences = self._differences
+        for path in [path for path in differences.apart if not differences.count(path)]:
+            is_idle = differences.unit_of(path + "/") not in running
+            if is_idle and path not in self._until_s and self._transfer.paths.find(path) is None:
+                differences.apart.remove(path)
         for unit, until_s in list(self._until_s.items()):
             is_idle = unit not in running and unit not in self._differences.units
             is_removed = bool(unit) and self._transfer.paths.find(unit) is None
@@ -135,6 +148,13 @@ class Scopes:
                 if write.is_data and not write.is_open:
                     savers[self._differences.unit_of(write.key)].add(writer.id)
         return savers
+
+    def _nested_with(self, unit: str) -> set[str]:
+        differences = self._differences
+        above = {path for one in differences.apart for path in paths_above(directory_of(one))}
+        changing = (path for path in above if path and differences.is_pending(path + "/"))
+        groups = map(differences.units_below, changing)
+        return {other for units in groups if unit in units for other in units}
 
     def _moved_with(self, unit: str) -> set[str]:
         differences, units = self._differences, set()

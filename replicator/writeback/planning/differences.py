@@ -11,6 +11,7 @@ Invariants:
 """
 
 import heapq
+import itertools
 import posixpath
 import sqlite3
 import stat
@@ -20,7 +21,8 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import NamedTuple
 
 from fs.checkpoints.aside import is_aside
-from fs.checkpoints.kinds import BESIDE_SAVES, LOG, WEIGHTS, kind_of
+from fs.checkpoints.kinds import BESIDE_SAVES, LOG, WEIGHTS, Suffix, kind_of
+from fs.checkpoints.names import Group
 from fs.metadata.database import Index
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, paths_above
@@ -118,6 +120,11 @@ class Difference(NamedTuple):
     def is_data(self) -> bool:
         """Whether it may hold weights, however it is used."""
         return kind_of(self.key, self.size, in_save=bool(self.checkpoint)) is WEIGHTS
+
+    @property
+    def is_of_save(self) -> bool:
+        """Whether its name shows that it belongs to a save. A file of a data set can look like weights too."""
+        return bool(self.checkpoint) or Suffix.WRITTEN_WHOLE.fits(self.key)
 
     @property
     def unstored_since_ns(self) -> int:
@@ -219,6 +226,7 @@ class Differences:
             str, str
         ] = {}  # unit -> the one that it is a part of (replicator.writeback.cutting.scopes)
         self.is_one_unit = False
+        self.apart: set[str] = set()  # directories below the top level that are units
         self.on_difference: Callable[[Difference], None] = lambda found: None
         self.on_change: Callable[[str, Attr | None], None] = lambda key, written: None
         self.units: dict[str, dict[str, Difference]] = {}
@@ -507,6 +515,8 @@ class Differences:
             _, group = self._grouping.place(key)
             self._number += 1
             name = "" if group is None else group.name
+            if attr is not None and not self.is_one_unit:
+                self._set_apart(key, attr.uid, group)
             unit = self.unit_of(key)
             found = Difference(key, name, unit, old, new, since_ns, self._number, forced)
             is_known = before is not None and _has_same_contents(before.new, found.new)
@@ -527,7 +537,30 @@ class Differences:
         unit, slash, _ = key.partition("/")
         _, group = self._grouping.place(key)
         is_at_top = not slash or (group is not None and not group.directory)
+        if self.apart:
+            unit = next(filter(self.apart.__contains__, paths_above(key.rpartition("/")[0])), unit)
         return TOP if is_at_top or key.startswith(SPARE) else self._joined.get(unit, unit)
+
+    def _set_apart(self, key: str, uid: int, group: Group | None) -> None:
+        """Makes runs/bob a unit of its own if its first change would wait for those of runs/alice."""
+        changes = self.units.get(self.unit_of(key), {}).values()
+        ends = (*itertools.islice(changes, 1), *itertools.islice(reversed(changes), 1))
+        if is_aside(key) or all(one.new is None or one.new.attr.uid == uid for one in ends):
+            return
+        *directories, _ = paths_above(group.directory if group else key.rpartition("/")[0])
+        for path in reversed(directories):
+            attr = self._paths.find(path)
+            if "/" in path and attr is not None and attr.uid == uid:
+                if not self.count(path):
+                    self.apart.add(path)
+                return
+            if self.is_pending(path + "/"):
+                return
+
+    def units_below(self, path: str) -> set[str]:
+        """Returns the units that can have keys at or below a path."""
+        below = (one + "/" for one in self.apart if one.startswith(path + "/"))
+        return set(map(self.unit_of, (path, path + "/", *below)))
 
     def join(self, first: str, units: set[str]) -> None:
         """Makes some units parts of one of them."""

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.names import has_temporary
+from fs.fair_limiter import Run, current_run
 from fs.metadata.object_table import StoredObject
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import as_directory
@@ -244,6 +245,7 @@ class Parts:
         if not is_due or transfer.caller.refusal(key) or contents.pin(key, found.new.attr):
             return
         pin = self._pins.pop(key, None)
+        current_run.set(Run(self.unit, found.is_of_save))
         upload = self.running.start(key, found.new.attr, pin, is_early=True)
         if pin is not None:
             pin.close()  # the upload has its own share

@@ -9,10 +9,11 @@ import stat
 from dataclasses import dataclass
 
 from fs.checkpoints.kinds import LOG, SMALL_BYTES, kind_of
+from fs.fair_limiter import Run, current_run
 from fs.threads import in_slices
 from replicator.writeback.context import CutOutdated, TransferContext
 from replicator.writeback.cutting.cut_order import Held
-from replicator.writeback.cutting.cuts import Cuts
+from replicator.writeback.cutting.cuts import SAMPLES, Cuts
 from replicator.writeback.cutting.cutter import Cut
 from replicator.writeback.planning.differences import Difference
 from replicator.writeback.planning.plan import Plan
@@ -41,6 +42,7 @@ class Stager:
         return unreadable
 
     async def pin(self, cut: Cut, plan: Plan) -> Held:
+        current_run.set(Run(self.unit, any(found.is_of_save for found in plan.uploads[:SAMPLES])))
         missing = await self.contents.pin_all(plan.uploads)
         return missing or await self._stage_small(cut, plan.uploads)
 

@@ -13,6 +13,7 @@ from functools import partial
 import trio
 
 from fs.errors import FsError
+from fs.fair_limiter import FairLimiter
 from fs.metadata.object_table import StoredObject
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
@@ -57,7 +58,7 @@ class ObjectChanges:
     parts: Parts
     spares: SpareCopies
     claimed: Mapping[str, trio.Event]
-    extra_steps: trio.Semaphore
+    extra_steps: FairLimiter
     events: Events
 
     def __post_init__(self) -> None:

@@ -15,6 +15,7 @@ from functools import partial
 
 import trio
 
+from fs.fair_limiter import FairLimiter
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, UploadMissing
 from fs.storage.manifests import spare_key
@@ -58,7 +59,7 @@ class SpareCopies:
     keeper: Keeper
     to_copy: Counter[tuple[int, int]]
     copied: CopiedUploads
-    extra_steps: trio.Semaphore
+    extra_steps: FairLimiter
     events: Events
 
     def __post_init__(self) -> None:

@@ -18,6 +18,7 @@ import trio
 
 from fs.checkpoints.completeness import is_final_marker
 from fs.checkpoints.kinds import NOTE_BYTES
+from fs.fair_limiter import FairLimiter
 from fs.threads import raise_first
 
 MAX_STEPS = 1000  # of a stage
@@ -103,8 +104,8 @@ def in_batches(stages: Sequence[Stage]) -> Iterator[list[Stage]]:
         yield batch
 
 
-async def run_stage(stage: Stage, extra: trio.Semaphore) -> None:
-    """Runs one step at a time, and one more for each free unit of *extra*. Raises the first error.
+async def run_stage(stage: Stage, extra: FairLimiter) -> None:
+    """Runs one step at a time, and one more for each free slot of *extra*. Raises the first error.
 
     All rounds share *extra*, which bounds their buffers. No round waits for it, so one that hangs stops no other.
     """
@@ -113,21 +114,23 @@ async def run_stage(stage: Stage, extra: trio.Semaphore) -> None:
 
     async def run_next() -> None:
         step = waiting.popleft()
-        while extra.value and len(waiting) > len(nursery.child_tasks):
-            extra.acquire_nowait()
-            nursery.start_soon(assist)
+        while len(waiting) > len(nursery.child_tasks) and extra.try_acquire(slot := object()):
+            nursery.start_soon(assist, slot)
         try:
             await step.run()
         except Exception as error:
             errors.append(error)
             waiting.clear()
 
-    async def assist() -> None:
-        try:
-            while waiting:
-                await run_next()
-        finally:
-            extra.release()
+    async def assist(slot: object) -> None:
+        has_slot = True
+        while has_slot:
+            try:
+                if waiting:
+                    await run_next()
+            finally:
+                extra.release_on_behalf_of(slot)
+            has_slot = bool(waiting) and extra.try_acquire(slot)  # it may be another round's turn
 
     async with trio.open_nursery() as nursery:
         while waiting:

@@ -7,6 +7,7 @@ import weakref
 import pytest
 import trio
 
+from fs.fair_limiter import FairLimiter
 from fs.threads import for_each, run_in_thread
 from replicator.writeback.transfer.stages import ObjectStep, run_stage
 
@@ -14,7 +15,7 @@ from replicator.writeback.transfer.stages import ObjectStep, run_stage
 @pytest.mark.parametrize(
     "run",
     [
-        lambda step: run_stage([ObjectStep("key", 0, False, (), step)], trio.Semaphore(1)),
+        lambda step: run_stage([ObjectStep("key", 0, False, (), step)], FairLimiter(1)),
         lambda step: for_each([None], step, 1),
     ],
     ids=["run_stage", "for_each"],

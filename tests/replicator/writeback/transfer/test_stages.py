@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from fs.fair_limiter import FairLimiter
 from replicator.writeback.transfer.stages import (
     MAX_STEPS,
     ObjectStep,
@@ -103,10 +104,10 @@ def test_an_error_lets_running_steps_end_and_starts_no_other():
         ended.append(number)
 
     async def main():
-        extra = trio.Semaphore(2)
+        extra = FairLimiter(2)
         with pytest.raises(KeyError):
             await run_stage([step(str(n), run=partial(work, n)) for n in range(9)], extra)
-        assert extra.value == 2
+        assert extra.borrowed_tokens == 0
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert sorted(ended) == [0, 2]
@@ -114,11 +115,11 @@ def test_an_error_lets_running_steps_end_and_starts_no_other():
 
 def test_a_stage_that_hangs_stops_no_other():
     async def main():
-        extra = trio.Semaphore(2)
+        extra = FairLimiter(2)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_stage, [step("a", run=trio.sleep_forever)] * 9, extra)
             await trio.testing.wait_all_tasks_blocked()
-            assert extra.value == 0
+            assert extra.borrowed_tokens == 2
             with trio.move_on_after(10):
                 await run_stage([step("b", run=partial(trio.sleep, 1))] * 3, extra)
             assert trio.current_time() == 3

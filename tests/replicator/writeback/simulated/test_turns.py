@@ -1,0 +1,88 @@
+"""Runs take turns: the copy of a data set delays the save of another user's run only a little."""
+
+import pickle
+
+import pytest
+import trio
+
+from fs.types import Op
+from tests.replicator.writeback.simulated.test_followers import stored
+from tests.support.tiers import mostly_long
+from tests.support.virtual.cluster import run
+from tests.support.virtual.timing import AmazonTiming
+
+ALICE, BOB = Op(1000, 1000), Op(1001, 1001)
+PART_BYTES, SCALE = 16 << 10, 1 << 10  # a part stands for 16 MiB
+# the files of a save, and those of 100 times its bytes
+SAVES = {"large": (2, 16 * PART_BYTES), "shards": (24, PART_BYTES // 4)}
+CASES = [
+    f"{save}-{copy}-{place}-{site}"
+    for save in SAVES
+    for copy in ("huge", "small")
+    for place in ("data", "runs")
+    for site in ("alone", "cluster")
+]
+
+
+async def start(cluster, count=1):
+    cluster.store.limits = cluster.store.limits._replace(min_part_bytes=1)
+    nodes = [await cluster.add() for _ in range(count)]
+    for node in nodes:
+        transfer = node.parts.uploads.transfer
+        transfer.sizes = type(transfer.sizes)(PART_BYTES, PART_BYTES // 2)
+    await nodes[-1].makedirs("runs", 0o1777)
+    await cluster.sleep(5)
+    cluster.network.timing = AmazonTiming(cluster.store, cluster.clock, 0, 100e6, SCALE)
+    return nodes[-1]
+
+
+async def save(cluster, node, step, files, size):
+    """Returns the time until the store has a save."""
+    began_s, keys = trio.current_time(), [f"runs/sft/step_{step}/{n}.pt" for n in range(files)]
+    for key in keys:
+        await node.write(key, pickle.dumps(bytes(size - 99)), BOB)
+    await cluster.until(lambda: all(map(cluster.store._objects.__contains__, keys)))
+    return trio.current_time() - began_s
+
+
+@pytest.mark.parametrize("case", mostly_long(CASES, "shards-huge-runs-alone"))
+def test_a_copy_delays_a_save_at_most_twofold(case):
+    kind, copy, place, site = case.split("-")
+    files, size = SAVES[kind]
+
+    async def story(cluster):
+        node = await start(cluster, 1 + (site == "cluster"))
+        for step in 1, 2, 3:
+            alone_s = await save(cluster, node, step, files, size)
+            await cluster.sleep(30)
+        count = 5 if copy == "huge" else 1200
+        for number in range(count):
+            file_bytes = 20 * files * size if copy == "huge" else PART_BYTES // 2
+            await node.write(f"{place}/corpus/{number}.tar", bytes(file_bytes), ALICE)
+        await cluster.sleep(6)
+        beside_s = await save(cluster, node, 4, files, size)
+        print(f"FIGURE {case}: {alone_s:.1f} s alone, {beside_s:.1f} s beside the copy")
+        assert beside_s <= 2 * alone_s
+        assert site == "cluster" or sum("corpus" in key for key in stored(cluster)) < count
+        await cluster.until(lambda: sum("corpus" in key for key in stored(cluster)) == count)
+
+    run(story, has_store=True, **({"cluster": ""} if site == "alone" else {}))
+
+
+@pytest.mark.parametrize("change", ["rename", "remove", "chmod"])
+def test_a_shared_directory_changes_with_all_its_runs(change):
+    async def story(cluster):
+        node = await start(cluster)
+        await node.write("runs/corpus/0.tar", bytes(100 * PART_BYTES), ALICE)
+        await cluster.sleep(8)
+        await save(cluster, node, 1, 2, PART_BYTES)
+        assert node.parts.uploads.differences.apart == {"runs/sft"}
+        await node.write("runs/sft/notes.txt", b"x", BOB)
+        words = {"rename": ("runs", "old"), "remove": ("runs",), "chmod": ("runs", 0o700)}
+        await getattr(node, change)(*words[change])
+        await cluster.sleep(700)
+        files = {path: await node.read(path) for path in await node.walk() if path[-1] != "/"}
+        assert stored(cluster) == files
+        assert not (await node.umount()).timed_out
+
+    run(story, has_store=True, cluster="")
