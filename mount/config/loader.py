@@ -23,6 +23,7 @@ from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_dom
 from mount.config.spellings import from_working_directory, is_duration, normalise, type_of
 from mount.config.toml_file import is_read_once, read_toml
 from mount.system.cores import usable_cores
+from mount.system.links import fastest_link_gbit
 from mount.system.memory import memory_limit_bytes
 
 PREFIX = "CKPTFS_"
@@ -38,7 +39,10 @@ INHERITED = "the cluster"  # the origin of values that `ckptfs mount --join` has
 KEY_SIMILARITY, VARIABLE_SIMILARITY = 0.6, 0.85  # difflib's ratio: finds typos, but not other words
 MAX_RULES = 1000
 FEWEST_DEFAULT_TRANSFERS = 8
-MOST_DEFAULT_TRANSFERS = 128  # 12 GB/s from a store that gives each connection about 100 MB/s
+MOST_DEFAULT_TRANSFERS = 128  # without a bucket; a download from a directory has a larger buffer
+MOST_BUCKET_TRANSFERS = 256
+TRANSFERS_PER_GBIT = 2.56  # a connection to Amazon S3 carries 50 MB/s, with its waits for answers
+TRANSFERS_PER_CORE = 4  # at most; half as many if the link is unknown
 MAX_SETTINGS_BYTES = 120 << 10  # workers get them in one argument, which Linux limits to 128 KiB
 
 
@@ -136,7 +140,7 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
     INHERITED values must come first in *given*. They do not override the file. If the file cannot be read again, as
     a pipe, the result has its values in `given`, and no path.
     """
-    values: dict[str, Any] = {"transfers": _default_transfers()}
+    values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     path = path and Path(os.path.expanduser(path))
     in_file = list(_read(path))
@@ -164,6 +168,7 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
         origins[key] = origin
     if declines_store := values.get("durable") == "none":  # "None" is a launcher's unset variable
         values["durable"] = ""
+    values.setdefault("transfers", _default_transfers(str(values.get("durable")).startswith("s3:")))
     commit = values.pop("commit") if origins.get("commit") == "--commit" else None
     try:
         _check_limits(values)
@@ -184,10 +189,15 @@ def _label(value: GivenValue) -> str:
     return value.origin if is_named else f"{value.origin}: {value.key}"
 
 
-def _default_transfers() -> int:
-    """Returns one transfer for each core and GiB that this process may use. Each has buffers of up to 24 MiB."""
-    wanted = min(usable_cores(), memory_limit_bytes() >> 30)
-    return max(FEWEST_DEFAULT_TRANSFERS, min(wanted, MOST_DEFAULT_TRANSFERS))
+def _default_transfers(has_bucket: bool) -> int:
+    """Returns one transfer for each core, or as many as fill the link to a bucket. Each needs a GiB of memory."""
+    cores = usable_cores()
+    wanted = min(cores, MOST_DEFAULT_TRANSFERS)
+    if has_bucket:
+        most = TRANSFERS_PER_CORE * cores
+        for_link = round(TRANSFERS_PER_GBIT * fastest_link_gbit()) or most // 2
+        wanted = max(wanted, min(for_link, most, MOST_BUCKET_TRANSFERS))
+    return max(FEWEST_DEFAULT_TRANSFERS, min(wanted, memory_limit_bytes() >> 30))
 
 
 def _check_limits(values: dict[str, Any]) -> None:

@@ -18,6 +18,7 @@ import trio
 
 from fs.storage.s3.options import COPY_PART_BYTES
 from fs.threads import for_each
+from mount.config import loader
 from mount.config.settings import Settings
 from mount.node.uploads import transfer_sizes
 from replicator.writeback.cluster import file_orders
@@ -28,7 +29,7 @@ from tests.support.virtual.timing import WRITES_PER_S, AmazonTiming
 from tests.support.virtual.writer import Process
 
 SCALE = 1 << 16
-RANKS, NODE_BYTES, TRANSFERS = 8, 53 * 10**9, 128  # of each node
+RANKS, NODE_BYTES, CORES = 8, 53 * 10**9, 128  # of each node
 LAYOUTS = "numbered", "fixed", "rotated"
 _REAL = transfer_sizes(Settings().part_bytes(), is_directory=False)
 SIZES = TransferSizes(
@@ -111,12 +112,19 @@ def measure(nodes: int, layout: str, link_bytes_per_s: float, seed: int) -> Meas
             trio.current_time() - began_s, NODE_BYTES / link_bytes_per_s, prefix_s, timing
         )
 
+    with mock.patch.multiple(
+        loader,
+        usable_cores=lambda: CORES,
+        memory_limit_bytes=lambda: 1 << 40,
+        fastest_link_gbit=lambda: link_bytes_per_s * 8e-9,
+    ):
+        transfers = loader._default_transfers(has_bucket=True)
     with (
         mock.patch.object(file_orders, "NODE_BYTES_S", file_orders.NODE_BYTES_S / SCALE),
         mock.patch.object(running_uploads, "SHORT_BYTES", running_uploads.SHORT_BYTES // SCALE),
     ):
         return run(
-            story, seed=seed, has_store=True, is_traced=False, transfers=TRANSFERS, lease_s=60
+            story, seed=seed, has_store=True, is_traced=False, transfers=transfers, lease_s=60
         )
 
 

@@ -1,4 +1,4 @@
-"""The default of `transfers` follows the cores and the memory that the mount may use."""
+"""The default of `transfers` follows the cores and the memory that the mount may use, and the link to a bucket."""
 
 import os
 
@@ -6,7 +6,7 @@ import pytest
 
 from mount.config import active
 from mount.config.loader import load_all
-from mount.system import memory, run_dir
+from mount.system import links, memory, run_dir
 
 V2 = {"/proc/self/cgroup": "0::/pod/c\n", "/proc/self/mountinfo": "1 2 0:3 / /cg rw - cgroup2 x rw"}
 V1 = {
@@ -44,6 +44,30 @@ def test_default_follows_the_machine(machine, cores, files, transfers):
     machine(cores, files)
     assert load_all(None, {}, None, {}).settings.transfers == transfers
     assert load_all(None, {}, None, {"CKPTFS_TRANSFERS": "8"}).settings.transfers == 8
+
+
+@pytest.mark.parametrize(
+    ("cores", "mbits", "durable", "transfers"),
+    [
+        (96, ["1000", "100000"], "s3://bucket", 256),
+        (96, ["400000"], "s3://bucket", 256),
+        (96, ["100000"], "/fsx/run", 96),
+        (16, ["10000"], "s3://bucket", 26),
+        (16, ["100000"], "s3://bucket", 64),
+        (16, ["1000"], "s3://bucket", 16),
+        (16, ["-1", ""], "s3://bucket", 32),
+        (2, [], "s3://bucket", 8),
+    ],
+)
+def test_default_follows_the_link_to_a_bucket(
+    machine, monkeypatch, tmp_path, cores, mbits, durable, transfers
+):
+    machine(cores, {})
+    monkeypatch.setattr(links, "INTERFACES", tmp_path)
+    for number, speed in enumerate([*mbits, "800000"]):  # the last is virtual, and has no device
+        (tmp_path / f"eth{number}" / ("device" * (number < len(mbits)))).mkdir(parents=True)
+        (tmp_path / f"eth{number}/speed").write_text(speed)
+    assert load_all(None, {"durable": durable}, None, {}).settings.transfers == transfers
 
 
 def test_reload_ignores_the_cores_of_its_own_process(machine, tmp_path):
