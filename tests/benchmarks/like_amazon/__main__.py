@@ -21,6 +21,7 @@ from tests.support import harness
 
 STORIES = (
     (stories.cold_loads, cases.LOADS),
+    (stories.cold_loads, cases.LARGE_LOADS),
     (stories.resumes, cases.RESUMES),
     (stories.saves, cases.SAVES),
 )

@@ -72,6 +72,14 @@ LOADS = {
     "dcp": Case("cold `dcp.load`, 4 ranks", _SHARDED),
     "partial": Case("cold `dcp.load` of a quarter", _STAGE),
 }
+# A node with 128 transfers fetches a small checkpoint at once. These are larger than its allowance for readahead.
+_QUARTER = tuple(f"layers.{number}." for number in range(4, 9))
+LARGE_LOADS = {
+    f"large-{name}": Case(
+        f"{row}, large", model._replace(layers=20, only=_QUARTER if model == _STAGE else model.only)
+    )
+    for name, (row, model, _) in LOADS.items()
+}
 RESUMES = {
     "new-nodes": Case(
         "`dcp.load` on three new nodes, after initialisation", _SHARDED._replace(ranks=3)
@@ -83,7 +91,7 @@ SAVES = {
     "renamed": Case("until a renamed save is durable", _SMALL, "last.tmp"),
     "stalled": Case("until a save with one stalled part is durable", Model(DCP, layers=4)),
 }
-CASES = LOADS | RESUMES | SAVES
+CASES = LOADS | LARGE_LOADS | RESUMES | SAVES
 STALL = "training waits for `dcp.save`"
 # further rows of a case
 DEPTH, FETCHED = "depth of requests: {}", "bytes fetched for each byte needed: {}"
