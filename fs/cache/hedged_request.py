@@ -4,7 +4,7 @@ Invariants:
 - Only the first answer is passed to `CopyRequest.keep`. An answer that arrives after the request has ended changes
   nothing.
 - A late call is not ended: it may still be the first to succeed. The request fails only when all its calls have failed.
-- Each copy is asked at most once.
+- Each copy is asked at most once, except that a late request to a bucket is repeated once (fs.storage.repeats).
 - A call that has lost keeps its thread until its own time limit, but no slot. So it delays no later request.
 """
 
@@ -18,6 +18,7 @@ import trio
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import StoreError
 from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.storage.repeats import MIN_LATE_S, Repeats
 from fs.threads import run_in_thread
 
 CHECK_S = 0.1  # between checks whether a call is late
@@ -25,9 +26,10 @@ THREADS_PER_SLOT = 3  # one for the request, and two for calls that have lost
 
 
 class RequestSlots:
-    """Limits concurrent requests to *count*, and the threads of their calls."""
+    """Limits concurrent requests to *count*, and the threads of their calls. *repeats*: if the store is a bucket."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, repeats: Repeats | None = None) -> None:
+        self._repeats = repeats
         self.requests = trio.CapacityLimiter(count)
         self._store_threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
         self.threads = trio.CapacityLimiter(count * THREADS_PER_SLOT)
@@ -35,6 +37,10 @@ class RequestSlots:
     def threads_of(self, found: StoredObject) -> trio.CapacityLimiter:
         """Returns the threads for a call to a copy. Those that hang in the store leave the nodes theirs."""
         return self.threads if found.key.startswith(REPLICA_PREFIX) else self._store_threads
+
+    def repeats_of(self, found: StoredObject) -> Repeats | None:
+        """Returns what decides whether a copy is asked again. None: a second request would be as late."""
+        return None if found.key.startswith(REPLICA_PREFIX) else self._repeats
 
     def of(self, found: StoredObject) -> trio.CapacityLimiter:
         """Returns the slots for a request to a copy."""
@@ -44,8 +50,8 @@ class RequestSlots:
 class SlotsBySource(RequestSlots):
     """Gives each node as many slots as the store, so that no request waits for those to a slow node."""
 
-    def __init__(self, count: int) -> None:
-        super().__init__(count)
+    def __init__(self, count: int, repeats: Repeats | None = None) -> None:
+        super().__init__(count, repeats)
         self._of_nodes = weakref.WeakValueDictionary[str, trio.CapacityLimiter]()
 
     def of(self, found: StoredObject) -> trio.CapacityLimiter:
@@ -60,11 +66,13 @@ class CopyRequest[T](NamedTuple):
 
     *receive* gets the answer from a copy, and raises StoreError. *keep* stores the first answer. Before that, and
     before an unexpected error ends the request, *fence* keeps running calls of *receive* from changing anything.
+    *size_bytes*: of the answer, if that matters for its time.
     """
 
     receive: Callable[[StoredObject], T]
     keep: Callable[[T], None] = lambda answer: None
     fence: Callable[[], None] = lambda: None
+    size_bytes: int = 0
 
 
 class CopyAnswer[T](NamedTuple):
@@ -116,6 +124,8 @@ class HedgedRequest[T]:
             if may_hedge and self._chooser.is_late(first):
                 first = self._chooser.better_copy([first], [first]) or first
             self._start(nursery, first)
+            if (repeats := self._slots.repeats_of(first)) is not None:
+                nursery.start_soon(self._repeat_if_late, nursery, first, repeats)
             if may_hedge:
                 await self._hedge(nursery)
         if isinstance(self._outcome, Exception):
@@ -126,6 +136,18 @@ class HedgedRequest[T]:
         self._asked.append(found)
         self._running.append(found)
         nursery.start_soon(self._ask, nursery, found)
+
+    async def _repeat_if_late(
+        self, nursery: trio.Nursery, found: StoredObject, repeats: Repeats
+    ) -> None:
+        began_s = trio.current_time()
+        await trio.sleep(MIN_LATE_S)
+        while found in self._running and not nursery.cancel_scope.cancel_called:
+            waited_s = trio.current_time() - began_s
+            if repeats.take(waited_s, self._request.size_bytes):
+                self._start(nursery, found)
+                return
+            await trio.sleep(waited_s / 8)
 
     async def _hedge(self, nursery: trio.Nursery) -> None:
         has_looked_up = False
@@ -141,6 +163,7 @@ class HedgedRequest[T]:
                 await self._chooser.look_up()
 
     async def _ask(self, nursery: trio.Nursery, found: StoredObject) -> None:
+        began_s = trio.current_time()
         try:
             answer = await run_in_thread(
                 self._call, found, limiter=self._slots.threads_of(found), abandon_on_cancel=True
@@ -155,6 +178,8 @@ class HedgedRequest[T]:
             self._end(nursery, error)
         else:
             if answer is not None:
+                if (repeats := self._slots.repeats_of(found)) is not None:
+                    repeats.note_answer(trio.current_time() - began_s, self._request.size_bytes)
                 self._end(nursery, answer)
 
     def _end(self, nursery: trio.Nursery, outcome: CopyAnswer[T] | Failure | Exception) -> None:

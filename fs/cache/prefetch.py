@@ -129,6 +129,7 @@ class Prefetcher:
 
         async def fetch(key: str, file: PartialFile, block: int) -> None:
             began_s, length = trio.current_time(), file.extent(block)[1]
+            self._arena.sources.prefetched[file.ino] = file.version
             try:
                 if await self._cache.fetcher.fetch_speculative(file, block):
                     self.guessed_bytes += length
@@ -153,7 +154,7 @@ class Prefetcher:
                     await slots.acquire_on_behalf_of((key, block))
                     await wait_for_turn()
                     need_bytes = slots.borrowed_tokens * file.extent(block)[1]
-                    if not (file.is_on_disk or self._has_room_for_guess(need_bytes)):
+                    if not (file.is_on_disk or self.has_room_for_guess(need_bytes)):
                         return False
                     nursery.start_soon(fetch, key, file, block)
         return True
@@ -188,7 +189,7 @@ class Prefetcher:
         except (OSError, CkptfsError) as error:
             log.info("cannot prefetch %s: %s", wanted.key, error)
 
-    def _has_room_for_guess(self, need_bytes: int) -> bool:
+    def has_room_for_guess(self, need_bytes: int) -> bool:
         # the first save has files of unknown sizes, and the job itself has yet to allocate its memory
         space = self._arena.space()
         most_bytes = min(space.size_bytes // 2, self._arena.room.cache_bytes)

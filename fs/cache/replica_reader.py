@@ -41,6 +41,7 @@ from fs.storage.checksums import Digests
 from fs.storage.directory.attributes import has_grown
 from fs.storage.object_metadata import parse_metadata
 from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.storage.repeats import Repeats
 from fs.storage.retry import Backoff, RetryDeadline
 from fs.types import Attr
 
@@ -256,6 +257,9 @@ class ReplicaReader:
     def slots_of(self, found: StoredObject) -> tuple[trio.CapacityLimiter, trio.CapacityLimiter]:
         """Returns the limiters of the requests to a copy, and of their threads."""
         return self._slots.of(found), self._slots.threads_of(found)
+
+    def repeats_of(self, found: StoredObject) -> Repeats | None:
+        return self._slots.repeats_of(found)
 
     def is_late(self, found: StoredObject) -> bool:
         return self._rank_of is not None and self._rank_of(found) is CopyRank.LATE

@@ -21,7 +21,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from fs.storage.base import (
     ABSENT,
@@ -46,6 +46,7 @@ from fs.storage.object_metadata import (
     key_bytes,
     parse_metadata,
 )
+from fs.storage.range_sink import RangeSink, RangeStreamer
 from fs.types import SYMLINK_MAX_BYTES
 
 LINK_SUFFIX, FOLDER_SUFFIX = ".rclonelink", "_$folder$"
@@ -113,6 +114,10 @@ class AliasedStore:
     def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         key, etag = _object_of(key, etag)
         self.bucket.read_into(key, offset, buffer, etag)
+
+    def stream(self, key: str, offset: int, sink: RangeSink, etag: str | None) -> None:
+        key, etag = _object_of(key, etag)
+        cast(RangeStreamer, self.bucket).stream(key, offset, sink, etag)
 
     def _may_have(self, path: str, suffix: str) -> bool:
         names = path.split("/")

@@ -199,7 +199,8 @@ class Limits(NamedTuple):
 
     *names_are_paths*: an object "a" and an object "a/b" cannot both exist.
     *cheap_heads*: `head` is so cheap that listing many objects instead saves nothing.
-    *reads_per_block*: among so many requests it pays to divide a block that is urgent. A power of two.
+    *reads_per_block*: among so many requests it pays to divide a block that is urgent. A power of two. It is
+    above one for a bucket, which is also a fs.storage.range_sink.RangeStreamer.
     *has_aliases*: also a directory without an ETag needs its `delete` (fs.storage.aliases).
     """
 

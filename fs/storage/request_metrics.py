@@ -22,6 +22,7 @@ from fs.storage.base import (
     UploadMissing,
     is_silence,
 )
+from fs.storage.range_sink import RangeSink
 
 SECONDS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0)
 
@@ -51,7 +52,7 @@ class Histogram:
 _CALLS = frozenset(
     "check put start put_part complete abort parts read_into read head list copy delete append".split()
 )
-_COUNTED_AS = {"start_copy": "start", "copy_part": "copy"}
+_COUNTED_AS = {"start_copy": "start", "copy_part": "copy", "stream": "read_into"}
 _BODY_AT = {"put": 1, "append": 1, "put_part": 3}  # position of the argument that is uploaded
 _WHOLE_FILE_CALLS = ("complete", "copy")  # these may take minutes in a healthy store
 # at a directory; not counted
@@ -165,7 +166,7 @@ class MeteredStore:
             sent = len(args[_BODY_AT[name]]) if name in _BODY_AT else 0
             received = 0
             if name == "read_into":
-                received = len(args[2])
+                received = args[2].size_bytes if isinstance(args[2], RangeSink) else len(args[2])
             elif name == "read":
                 received = len(result[0])
             self._count(name, "ok", began_s, sent, received)

@@ -36,6 +36,7 @@ from mount.node.others.local_arrivals import LocalArrivals
 from mount.node.others.store_looks import StoreLooks
 from mount.node.others.store_opens import StoreOpens
 from mount.node.resources import Resources
+from mount.node.shard_prefetch import ShardPrefetch
 from mount.node.start_prefetch import StartPrefetch
 from mount.node.store import finish_late, read_owner
 from mount.node.sync_waits import SyncWaits
@@ -280,6 +281,9 @@ class Node:
         if self._store_opens is not None:
             nursery.start_soon(self._store_opens.run)
         cache, uploads = self.cache, self.uploads
+        if cache is not None and cache.manager.fetcher.has_bucket:
+            shards = ShardPrefetch(self.core, cache.manager, self.vfs.catalog, self.cluster)
+            nursery.start_soon(shards.run)
         # `ckptfs run` asks for its prefetch, because it knows the job
         if (
             is_new

@@ -5,7 +5,7 @@ Invariants:
   the object's ETag and length. A corrupt block is downloaded again, and after several attempts the read fails. A
   read never returns corrupt data, or zeros in place of data.
 - Another program's file has no checksums. A node passes on its blocks with those that they had when they arrived.
-- The memory for downloads is limited, whatever the size of the file: one buffer of `RANGE_BYTES` per running
+- The memory for downloads is limited, whatever the size of the file: one buffer of at most `RANGE_BYTES` per running
   request. Only system calls write to the backing file, also through a mapping, so a full arena causes an error, not
   a signal.
 - The first attempt asks one copy for the whole run, whose blocks can be read as they arrive. After any trouble, only
@@ -49,7 +49,8 @@ CORRUPT_WAIT_S = 0.2  # the writer may be about to publish a new version
 # Blocks from nodes that are still reading the file arrive one after the other. If they all arrived at the same time,
 # the next node in the chain could not start before.
 TRANSFERS_PER_SHARED = 8  # a larger node has a faster link, which one request does not fill
-LOCK_WAIT_S = 0.003  # about the time of one pwrite of a range
+# About the time of one pwrite of a range. On few cores, writes queue up only because their threads wait for a core.
+LOCK_WAIT_S = 0.003 if len(os.sched_getaffinity(0)) >= 4 else 0.1
 SLOW_S, VERY_SLOW_S = 0.5, 2.0  # for one block of a run; then another node is tried, then the store
 
 
@@ -106,6 +107,7 @@ class BlockDownloader:
         self.concurrency = options.fetch_concurrency
         self._shared_slots = RequestSlots(max(1, self.concurrency // TRANSFERS_PER_SHARED))
         self.windows = Windows()
+        self.has_bucket = options.reads_per_block > 1
 
     def most_requests(self, file: PartialFile) -> int:
         """Returns among how many requests it pays to divide a block."""
@@ -210,7 +212,9 @@ class BlockDownloader:
         return self._arena.sources.checksums_of(file.ino, file.version)
 
     def _receive(self, file: PartialFile, stream: StreamedRange, found: StoredObject) -> bool:
-        return file.is_closed or stream.receive(self._store, found.key, found.etag, self.windows)
+        return file.is_closed or stream.receive(
+            self._store, found.key, found.etag, self.windows, has_bucket=self.has_bucket
+        )
 
     async def _try_run(
         self,
@@ -277,21 +281,24 @@ class BlockDownloader:
         publish: Callable[[int], None],
     ) -> bool:
         """Publishes the blocks that arrive, until another copy may be faster. False: until there is trouble."""
-        arrived_s = trio.current_time()
+        arrived_s, repeats = trio.current_time(), source.repeats_of(found)
         while not file.is_closed:
             # at the same times for all runs, so that the event loop wakes up once
             with trio.move_on_at((round(trio.current_time() / CHECK_S) + 1) * CHECK_S):
                 await run.has_news.wait()
                 run.has_news = trio.Event()
+            waited_s = trio.current_time() - arrived_s
             if run.arriving > run.next:
+                if repeats is not None:
+                    repeats.note_answer(waited_s / (run.arriving - run.next), RANGE_BYTES)
                 arrived_s = trio.current_time()
                 self._arena.sources.note(file.ino, file.version, found.key)
                 publish(run.arriving)
                 if self._arena.space().free_bytes < RANGE_BYTES:
                     return False
-            elif source.is_late(found):
+            elif source.is_late(found) or (repeats and repeats.take(waited_s, RANGE_BYTES)):
                 return False
-            elif (waited_s := trio.current_time() - arrived_s) > SLOW_S and source.replace_slow(
+            elif waited_s > SLOW_S and source.replace_slow(
                 found, by_any_rank=waited_s > VERY_SLOW_S
             ):
                 break
@@ -337,7 +344,9 @@ class BlockDownloader:
                     offsets, partial(_write_unless_closed, file), of_range, arrived.__setitem__
                 )
                 receive = partial(self._receive, file, stream)
-                request = CopyRequest(receive, partial(add_to_checksum, offsets), stream.cut)
+                request = CopyRequest(
+                    receive, partial(add_to_checksum, offsets), stream.cut, len(offsets)
+                )
                 try:
                     timeout_s = self._options.read_timeout_s
                     await source.call_with_retries(request, timeout_s=timeout_s, what="reading")

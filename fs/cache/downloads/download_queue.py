@@ -1,9 +1,9 @@
 """Decides when each block is downloaded.
 
 Invariants:
-- Random reads download only the blocks they need. For a load, a growing number of blocks is fetched ahead
-  (fs.cache.downloads.readahead). Each block is downloaded once, however many readers wait for it. A reader that
-  stops waiting does not cancel the download.
+- fs.cache.downloads.readahead chooses the blocks to fetch ahead.
+- Each block is downloaded once, however many readers wait for it. A reader that stops waiting does not cancel the
+  download.
 - The file with the fewest running downloads is next, so a file on a slow node does not keep all requests.
 - Queued neighbours are downloaded as one run (fs.cache.downloads.block_download). Runs from the store leave no request
   unused. While a reader waits for a bucket, unused requests share the blocks instead.
@@ -22,8 +22,9 @@ import trio
 from fs.cache.arena import Arena
 from fs.cache.downloads.block_download import BlockDownloader, NoRoom
 from fs.cache.downloads.block_run import BlockRun
-from fs.cache.downloads.partial_file import RANGE_BYTES, PartialFile, PartialFiles
+from fs.cache.downloads.partial_file import AHEAD_BYTES, RANGE_BYTES, PartialFile, PartialFiles
 from fs.cache.downloads.read_buffer import ReadBuffer
+from fs.cache.downloads.readahead import Allowance
 from fs.cache.replica_reader import (
     Unreadable,
 )
@@ -63,6 +64,7 @@ class DownloadQueue:
         self._queue: dict[PartialFile, dict[int, None]] = {}  # blocks to fetch ahead, in this order
         self._running_requests = 0
         self._runs: set[BlockRun] = set()
+        self._allowance = Allowance(AHEAD_BYTES, files.ahead_bytes)
         self.nursery: trio.Nursery | None = None
         self.fetched_bytes = 0
 
@@ -76,13 +78,19 @@ class DownloadQueue:
     def is_busy(self) -> bool:
         return self._running_requests > 0
 
+    def allowance_at_start(self) -> Allowance:
+        """Returns the allowance for a load that begins now."""
+        self._allowance.refill(trio.current_time())
+        return self._allowance
+
     def note_read(self, file: PartialFile, offset: int, size: int, blocks: range) -> None:
         now_s = trio.current_time()
         for block in blocks:
             file.used_s[block] = now_s
         if file.is_buffered:
             self._buffer.note_read(file, blocks, offset + size)
-        ahead = file.readahead.note(offset, size, file.ahead_bytes)
+        allowance = self.allowance_at_start() if file.readahead.is_new else self._allowance
+        ahead = file.readahead.note(offset, size, file.ahead_bytes, allowance)
         if not ahead:
             return
         step, end = len(ahead) // AHEAD_STEPS, ahead[-1] + 1
@@ -211,10 +219,11 @@ class DownloadQueue:
     async def _download(self, file: PartialFile, run: BlockRun) -> None:
         """Downloads a run or its first blocks, records the result and wakes the readers."""
         requests, failure = self._request_count(file, run.next), None
-        if run.end - run.next == 1 and (file.is_awaited or file.readahead.is_growing):
+        if run.end - run.next == 1 and file.is_awaited:
             share = min(self._concurrency, SHARED_REQUESTS) // len(self._runs)
             run.requests = max(1, min(self._downloader.most_requests(file), share))
         file.failed.pop(run.next, None)
+        began_s, first = trio.current_time(), run.next
         reads_in_steps.set(run.next in file.guessed)
         try:
             with run.scope:
@@ -227,6 +236,8 @@ class DownloadQueue:
             )
             failure = Unreadable(f"{type(error).__name__}: {error}", final=True)
         finally:
+            if file.size > RANGE_BYTES and run.next > first:
+                self._allowance.note_block((trio.current_time() - began_s) / (run.next - first))
             if failure is not None and run.next < run.end:
                 file.failed[run.next] = trio.current_time(), failure
                 _advance(file, run)

@@ -35,6 +35,7 @@ from fs.metadata.database import Index
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import RangeReader
 from fs.storage.checksums import Digests
+from fs.storage.repeats import Repeats
 from fs.storage.size_classes import BySize
 from fs.types import Attr
 
@@ -42,6 +43,7 @@ log = logging.getLogger("ckptfs.fetch")
 
 PEEKS = 16  # concurrent short reads, in addition to the downloads
 PEEK_S = 5.0
+COLD_OPENS = 16  # further ones are not reported
 LENT_BLOCKS = 3  # behind those of a read, so that its threads ask less often
 LOAD_CHECK_S = 0.5
 
@@ -103,11 +105,14 @@ class Fetcher:
         self.drop_idle_on_disk = self._files.drop_idle_on_disk
         self.idle_bytes = self._files.idle_bytes
         self.demanded = self._files.demanded
-        self._slots = SlotsBySource(downloader.concurrency)
+        self.has_bucket = downloader.has_bucket
+        self._slots = SlotsBySource(downloader.concurrency, Repeats(1) if self.has_bucket else None)
         # another node answers only when it has hashed the file
         self._checksum_slots = BySize(lambda size: SlotsBySource(downloader.concurrency))
         self._peek_slots = RequestSlots(PEEKS)
         self._pieces = PieceFinder(index, objects, store, self._slots, options.read_timeout_s)
+        # the inodes of files that were opened for reading while they were not cached
+        self._cold_opened, self.cold_opens = trio.open_memory_channel[int](COLD_OPENS)
         self._opening: dict[int, trio.Event] = {}
         self._room = room
         self._unlinked: dict[int, int] = {}  # running downloads, and the RAM that each asked for
@@ -149,20 +154,14 @@ class Fetcher:
         file = self._files.get(ino)
         if file is None or file.overflow is not None or offset + size > file.size:
             return None
-        # Readahead learns late of the reads of threads. While it grows, they get only bytes that it has counted.
-        is_growing = file.readahead.is_growing
-        if is_growing and not file.readahead.has_counted(offset, size):
-            return None
-        if not is_growing:
-            after = _lent_until(file, file.blocks(offset, size).stop)
-            size = min(file.size, after * file.block_bytes) - offset
+        after = _lent_until(file, file.blocks(offset, size).stop)
+        size = min(file.size, after * file.block_bytes) - offset
         fd = held.enter_context(self.lend(ino, file.version, offset, size))
         if fd is None:
             held.close()
             return None
         blocks = file.blocks(offset, size)
         offsets = range(blocks.start * file.block_bytes, blocks.stop * file.block_bytes)
-        offsets = range(offset, offset + size) if is_growing else offsets
         return LentBlocks(fd, offsets, lambda: not file.is_closed)
 
     async def fetch_range(self, ino: int, offset: int, size: int) -> CachedRange | None:
@@ -293,18 +292,35 @@ class Fetcher:
             finally:
                 file.full_requests -= 1
 
-    async def try_load(self, ino: int, least_bytes_s: float) -> None:
-        """Downloads an open file into RAM as readahead would, while this node receives *least_bytes_s*.
-
-        A failure is left to the first read.
-        """
+    async def _begin_load(self, ino: int) -> PartialFile | None:
+        """Returns an open file if RAM has room for all of it. A failure is left to the first read."""
         try:
             file = await self._file(ino)
         except FsError:
-            return
+            return None
         if file is None or file.is_on_disk or not file.is_small:
+            return None
+        return file if await self._room.try_make(self.missing_bytes(), True, False) else None
+
+    async def load_if_allowed(self, attr: Attr) -> None:
+        """Downloads an open file into RAM if the allowance of readahead covers it. It goes on if this is cancelled."""
+        allowance = self._downloads.allowance_at_start()
+        if attr.size > self._arena.space().size_bytes // 4:
             return
-        if not await self._room.try_make(self.missing_bytes(), True, False):
+        # another reader may have paid for the file already
+        if attr.size > allowance.left_bytes and not self.is_fetching(attr.ino):
+            return
+        file = await self._begin_load(attr.ino)
+        if file is not None and not file.is_closed and file.readahead.take_all(allowance):
+            self._downloads.fetch_ahead(file, range(file.count))
+            while not (file.is_closed or file.failed or file.overflow):
+                with trio.move_on_after(LOAD_CHECK_S):
+                    await file.closed.wait()
+                allowance.refilled_s = trio.current_time()  # the link has not been idle
+
+    async def try_load(self, ino: int, least_bytes_s: float) -> None:
+        """Downloads an open file into RAM as readahead would, while this node receives *least_bytes_s*."""
+        if (file := await self._begin_load(ino)) is None:
             return
         self._downloads.fetch_ahead(file, range(file.count))
         try:
@@ -330,7 +346,6 @@ class Fetcher:
             return False
         file.is_speculative = not (file.full_requests or self._open_files.is_open(file.ino))
         file.guessed.add(block)
-        self._arena.sources.prefetched[file.ino] = file.version
         try:
             await self._downloads.fetch_block(file, block, trio.current_time(), is_read=False)
         finally:
@@ -372,6 +387,8 @@ class Fetcher:
 
     def before_open(self, attr: Attr) -> Attr:
         """Returns the attributes of a file that is being opened. A speculative one may be cached from now on."""
+        with contextlib.suppress(trio.WouldBlock):
+            self._cold_opened.send_nowait(attr.ino)
         if not self.is_fetching(attr.ino):
             return attr
         self._files.note_use(attr.ino)
@@ -448,6 +465,10 @@ class Fetcher:
     @property
     def is_busy(self) -> bool:
         return self._downloads.is_busy
+
+    def allowed_bytes(self) -> int:
+        """Returns how much a load that begins now may fetch ahead."""
+        return self._downloads.allowance_at_start().left_bytes
 
     def is_fetching(self, ino: int) -> bool:
         """Returns whether the file is partly cached."""

@@ -168,7 +168,7 @@ class PartialFiles:
     """The partly cached files of a node, and their backing files. *concurrency*: number of requests at a time."""
 
     def __init__(self, index: Index, open_files: OpenFiles, concurrency: int) -> None:
-        self._ahead_bytes = max(AHEAD_BYTES, concurrency * RANGE_BYTES)
+        self.ahead_bytes = max(AHEAD_BYTES, concurrency * RANGE_BYTES)
         self._index = index
         self._arena = open_files.arena
         self._open_files = open_files
@@ -188,7 +188,7 @@ class PartialFiles:
         if on_disk is None:
             os.ftruncate(fd, attr.size)
         file = self._files[attr.ino] = PartialFile(
-            attr, source, digests, fd, self._arena.space().size_bytes, self._ahead_bytes
+            attr, source, digests, fd, self._arena.space().size_bytes, self.ahead_bytes
         )
         file.is_on_disk = on_disk is not None
         if file.count == 0:
@@ -199,7 +199,7 @@ class PartialFiles:
         os.ftruncate(guess.fd, attr.size)
         self._arena.give_name(guess.fd, attr.ino)
         fd, arena_bytes = self._arena.open(attr.ino), self._arena.space().size_bytes
-        file = PartialFile(attr, source, digests, fd, arena_bytes, self._ahead_bytes)
+        file = PartialFile(attr, source, digests, fd, arena_bytes, self.ahead_bytes)
         self._files[attr.ino] = file
         for block in range(file.count):
             file.valid[block] = guess.checksums.get(block * file.block_bytes) == digests.block(

@@ -14,7 +14,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import NamedTuple, Protocol, cast
+from typing import cast
 
 import xxhash
 
@@ -22,32 +22,10 @@ from fs.storage.base import RangeReader
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests
 from fs.storage.movers.buffers import MIN_MOVED_BYTES, Buffer, new_buffer
 from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.storage.range_sink import RangeSink, RangeStreamer
 from fs.threads import run_in_thread, untouched_buffer
 
 WINDOW_BYTES = 2 << 20  # a whole record (replicator.cluster.transport.records), which saves a copy
-
-
-class RangeSink(NamedTuple):
-    """Receives *size_bytes* through *window*.
-
-    *take* gets each filled window, with its position in the range. A repeated request starts at 0 again.
-    """
-
-    size_bytes: int
-    window: memoryview
-    take: Callable[[int, memoryview], None] = lambda position, data: None
-
-    def part(self, start: int, most_bytes: int) -> RangeSink:
-        """Returns a sink for the bytes from *start* on."""
-        take = (lambda position, data: self.take(start + position, data)) if start else self.take
-        return RangeSink(min(most_bytes, self.size_bytes - start), self.window, take)
-
-
-class ReplicaStreamer(Protocol):
-    """A further method of each fs.storage.base.RangeReader that reads replicas."""
-
-    def stream(self, key: str, offset: int, sink: RangeSink) -> None:
-        """Passes a range of a replica to *sink*. Raises StoreError."""
 
 
 class Windows:
@@ -116,35 +94,51 @@ class StreamedRange:
             self._end = max(self.done, min(self._end, end))
 
     def receive(
-        self, source: RangeReader, key: str, etag: str | None, windows: Windows | None = None
+        self,
+        source: RangeReader,
+        key: str,
+        etag: str | None,
+        windows: Windows | None = None,
+        *,
+        has_bucket: bool = False,
     ) -> bool:
-        """Blocks until the range has ended. Returns False at a wrong checksum. Raises StoreError, and as *write*."""
+        """Blocks until the range has ended. Returns False at a wrong checksum. Raises StoreError, and as *write*.
+
+        *has_bucket*: the store of *source* is a bucket. A directory gets whole pieces, which a filesystem reads faster.
+        """
         start, size_bytes = self._offsets.start, len(self._offsets)
-        take, is_replica = partial(self._take, xxhash.xxh3_128()), key.startswith(REPLICA_PREFIX)
+        is_replica = key.startswith(REPLICA_PREFIX)
+        take = partial(self._take, xxhash.xxh3_128(), is_replica)
         with contextlib.ExitStack() as held:
             window_bytes = MIN_BLOCK_BYTES
-            if is_replica and self._streaming.acquire(blocking=False):
+            if (is_replica or has_bucket) and self._streaming.acquire(blocking=False):
                 held.callback(self._streaming.release)
                 window_bytes = WINDOW_BYTES
             if windows is None:
                 window = untouched_buffer(window_bytes)
             else:
                 window = held.enter_context(windows.lend(window_bytes, size_bytes))
+            sink = RangeSink(size_bytes, window, take)
             try:
                 if is_replica:
-                    sink = RangeSink(size_bytes, window, take)
-                    cast(ReplicaStreamer, source).stream(key, start, sink)
+                    cast(RangeStreamer, source).stream(key, start, sink, etag)
                     return self.done == self._end
                 while (offset := self.done) < (end := self._end):
-                    source.read_into(key, offset, data := window[: end - offset], etag)
-                    take(offset - start, data)
+                    piece = sink.part(offset - start, min(MIN_BLOCK_BYTES, end - offset))
+                    if window_bytes == WINDOW_BYTES:
+                        cast(RangeStreamer, source).stream(key, offset, piece, etag)
+                    else:
+                        for view in piece.windows():
+                            source.read_into(key, offset, view, etag)
             except _Ended as ended:
                 if ended.error is not None:
                     raise ended.error from None
                 return ended.is_intact
         return True
 
-    def _take(self, state: xxhash.xxh3_128, position: int, data: memoryview) -> None:
+    def _take(
+        self, state: xxhash.xxh3_128, is_replica: bool, position: int, data: memoryview
+    ) -> None:
         offset, stop = self._offsets.start + position, self._offsets.stop
         end = offset + len(data)
         if not position % MIN_BLOCK_BYTES:
@@ -166,5 +160,7 @@ class StreamedRange:
             if checksum:
                 self.done = end
                 self._on_done(piece, checksum)
-                if end == self._end < stop:
+                if (
+                    is_replica and end == self._end < stop
+                ):  # the store gets a request for each piece
                     raise _Ended

@@ -1,12 +1,15 @@
-"""Downloads a file during open(2) if its reader will read all of it. The kernel then reads it without the worker.
+"""Downloads a file during open(2). The kernel then reads it without the worker.
+
+That is done if the allowance of fs.cache.downloads.readahead covers the file, or if its reader will read all of it.
 
 Invariants:
-- The only evidence is that the same program of the same job has read *similar* files whole, and none of them in part.
+- The only evidence of that is that the same program of the same job has read *similar* files whole, and none in part.
   Similar files have the same suffix, and directories that differ only in numbers. A file that was read whole speaks
   only for those of about its size, and for those whose names differ from its own only in numbers.
 - The reads of such a file are not seen. So after UNSEEN_PER_LOAD files for each one that was, the next is downloaded on
   demand again.
-- An open waits for at most MAX_WAIT_S, and only while the download is fast. It never fails because of the download.
+- An open waits for at most ALLOWED_WAIT_S. With evidence it waits up to MAX_WAIT_S, while the download is fast.
+  It never fails because of the download.
 """
 
 import math
@@ -29,6 +32,7 @@ WHOLE_SHARE = 0.9
 MAX_GROWTH = 8  # a file says nothing about a much larger one
 UNSEEN_PER_LOAD = 4
 MAX_WAIT_S = 10.0
+ALLOWED_WAIT_S = 3.0  # for the bytes of about a second
 LEAST_BYTES_S = 128 << 20  # with a slower source, it is better to read while the file arrives
 HABITS_KEPT, LOADS_KEPT = 256, 16
 
@@ -82,16 +86,18 @@ class WholeLoads:
         if self._owner.uses_passthrough(ino) is not None:
             return False  # an open file keeps its lane
         program, paths = self._program_of(op), self._paths.keys(ino)
-        if program is None or not paths:
-            return False
-        load = _Load(shape_of(paths[0]), attr.size)
-        habit = self._habit_of((op.uid, program), load.shape)
+        load = _Load(shape_of(paths[0] if paths else ""), attr.size)
+        is_known = program is not None and paths
+        habit = self._habit_of((op.uid, program), load.shape) if is_known else _Habit()
         if self._expects_whole(habit, ino, load):
             habit.unseen += 1
             with trio.move_on_after(MAX_WAIT_S):
                 await self._fetcher.try_load(ino, LEAST_BYTES_S)
-            if self._fetcher.attr(ino).cached:
-                return not self._open_files.arena.is_on_disk(ino)
+        else:
+            with trio.move_on_after(ALLOWED_WAIT_S):
+                await self._fetcher.load_if_allowed(attr)
+        if self._fetcher.attr(ino).cached:
+            return not self._open_files.arena.is_on_disk(ino)
         habit.unseen = 0
         for loads, limit in ((habit.loads, LOADS_KEPT), (self._watched, HABITS_KEPT)):
             loads[ino] = load

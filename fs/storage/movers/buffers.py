@@ -8,13 +8,11 @@ import ctypes
 import mmap
 import os
 import weakref
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from fs.syscalls import memfd_create
 
 MIN_MOVED_BYTES = 1 << 20  # an order for less saves the worker nothing
-WINDOW_BYTES = 1 << 20  # mapped at a time, so that a mover stays small
 
 
 class SharedBuffer(mmap.mmap):
@@ -63,12 +61,11 @@ def is_movable(view: memoryview) -> bool:
     return len(view) >= MIN_MOVED_BYTES and isinstance(view.obj, SharedBuffer)
 
 
-def map_windows(fd: int, offset: int, size_bytes: int) -> Iterator[memoryview]:
-    """Yields a range of another process's SharedBuffer in windows. Each stays mapped until it is deleted."""
-    flags, end = mmap.MAP_SHARED | mmap.MAP_POPULATE, offset + size_bytes
-    for start in range(offset - offset % WINDOW_BYTES, end, WINDOW_BYTES):
-        window = mmap.mmap(fd, min(WINDOW_BYTES, end - start), flags, offset=start)
-        yield memoryview(window)[max(0, offset - start) :]
+def map_view(fd: int, offset: int, size_bytes: int) -> memoryview:
+    """Returns a range of another process's SharedBuffer. It stays mapped until it is deleted."""
+    start, flags = offset - offset % mmap.PAGESIZE, mmap.MAP_SHARED | mmap.MAP_POPULATE
+    mapping = mmap.mmap(fd, offset + size_bytes - start, flags, offset=start)
+    return memoryview(mapping)[offset - start :]
 
 
 def _address(memory: memoryview | SharedBuffer) -> int:

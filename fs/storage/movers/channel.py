@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-PROTOCOL = 2  # raise it with every change of an order: a running worker starts the installed movers
+PROTOCOL = 3  # raise it with every change of an order: a running worker starts the installed movers
 MESSAGE_BYTES = 64 << 10
 READY, PING, OPEN = b"ready", b"ping", b"open"  # on the control socket of a mover
 

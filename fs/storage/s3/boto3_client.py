@@ -24,7 +24,7 @@ import time
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from html import escape
-from http.client import HTTPException
+from http.client import HTTPException, HTTPResponse
 from typing import Any, cast
 
 import botocore.auth
@@ -35,6 +35,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.httpsession import get_cert_path
 from botocore.parsers import ResponseParserError
+from botocore.response import StreamingBody
 from botocore.utils import get_environ_proxies, parse_timestamp
 from urllib3.exceptions import HTTPError
 from urllib3.util import parse_url
@@ -294,16 +295,21 @@ class S3Client:
 
     def receive(self, key: str, body: Any, view: memoryview) -> None:
         """Reads all of *view* from an answer's body. Raises StoreError, TransferDamaged."""
-        position = 0
+        # urllib3 would read into new bytes, and copy those while it holds the GIL
+        raw = getattr(body, "_raw_stream", None) if type(body) is StreamingBody else None
+        direct = getattr(raw, "_fp", None)
+        source, position = direct if isinstance(direct, HTTPResponse) else body, 0
         try:
             while position < len(view):
-                count = body.readinto(next_step(view[position : position + RECEIVE_BYTES]))
+                count = source.readinto(next_step(view[position : position + RECEIVE_BYTES]))
                 if not count:
                     raise TransferDamaged(
                         f"reading {self.url}{key}: the connection was closed after {position}"
                         f" of {len(view)} bytes"
                     )
                 position += count
+            if raw is not None and isinstance(source, HTTPResponse) and source.isclosed():
+                raw.release_conn()  # the whole answer is read, so the connection can be used again
         except Exception as error:
             raise self._convert_error("get_object", key, error, None) from error
 

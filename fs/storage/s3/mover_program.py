@@ -1,13 +1,16 @@
 """The program of movers that send parts to an S3 service and read ranges from it, and its orders."""
 
+import contextlib
 import socket
+from functools import partial
 
 import msgspec
 
 from fs.storage.base import StoreError
 from fs.storage.body import FileBody
-from fs.storage.movers.buffers import map_windows
-from fs.storage.movers.channel import MoverMessage, execute_orders
+from fs.storage.movers.buffers import map_view
+from fs.storage.movers.channel import MESSAGE_BYTES, MoverMessage, execute_orders, send_message
+from fs.storage.range_sink import RangeSink
 from fs.storage.s3.options import S3Options
 from fs.storage.s3.store import S3Store
 
@@ -21,13 +24,21 @@ class StoreSetup(msgspec.Struct, frozen=True):
 
 
 class ReadRange(MoverMessage, frozen=True):
-    """Reads a range of an object into the buffer of the descriptor, from *buffer_offset* on."""
+    """Reads a range of an object into the buffer of the descriptor, from *buffer_offset* on.
+
+    Before it fills those *window_bytes* again, the mover sends WindowTurn, and waits for one from the worker.
+    """
 
     key: str
     offset: int
     size_bytes: int
     etag: str | None
     buffer_offset: int
+    window_bytes: int
+
+
+class WindowTurn(MoverMessage, frozen=True):
+    """Hands the window of a ReadRange to the other side."""
 
 
 class PutPart(MoverMessage, frozen=True):
@@ -65,21 +76,31 @@ class StoreProgram:
         self._store = store
 
     def serve(self, channel: socket.socket) -> None:
-        execute_orders(channel, _ORDERS, self._execute)
+        execute_orders(channel, _ORDERS, partial(self._execute, channel))
 
-    def _execute(self, order: ReadRange | PutPart, fd: int) -> MoverMessage:
+    def _execute(self, channel: socket.socket, order: ReadRange | PutPart, fd: int) -> MoverMessage:
         try:
             if isinstance(order, ReadRange):
-                windows = map_windows(fd, order.buffer_offset, order.size_bytes)
-                self._store.read_range(
-                    order.key, order.offset, order.size_bytes, order.etag, windows
-                )
+                window = map_view(fd, order.buffer_offset, order.window_bytes)
+                sink = RangeSink(order.size_bytes, window, partial(_hand_over, channel, order))
+                self._store.stream(order.key, order.offset, sink, order.etag)
                 return StoreResult()
             body = FileBody(fd, order.offset, order.size_bytes, order.expected)
             etag = self._store.put_part(order.key, order.upload_id, order.number, body)
             return StoreResult(etag, body.digest())
         except StoreError as error:
             return StoreFailure([kind.__name__ for kind in type(error).__mro__], str(error)[:4000])
+
+
+def _hand_over(channel: socket.socket, order: ReadRange, position: int, data: memoryview) -> None:
+    """Waits until the worker has taken a filled window. The result of the order announces the last one."""
+    if position + len(data) == order.size_bytes:
+        return
+    with contextlib.suppress(OSError):
+        send_message(channel, WindowTurn())
+        if channel.recv(MESSAGE_BYTES):
+            return
+    raise StoreError("the worker no longer needs the range")
 
 
 def start_program(setup: bytes) -> StoreProgram:

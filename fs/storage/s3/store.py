@@ -10,7 +10,6 @@ Invariants:
 import contextlib
 import itertools
 import logging
-from collections.abc import Iterable
 from contextlib import closing
 from typing import Any
 
@@ -35,6 +34,7 @@ from fs.storage.base import (
 )
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import foreign_metadata, is_symlink
+from fs.storage.range_sink import RangeSink
 from fs.storage.s3.boto3_client import S3Client, content_range, etag_text, with_parts
 from fs.storage.s3.conditions import COMPLETE, ConditionalRequests
 from fs.storage.s3.copied_parts import PartCopier
@@ -200,12 +200,11 @@ class S3Store(S3Listing):
     def read_into(self, key: str, offset: int, buffer: memoryview, etag: str | None) -> None:
         view = buffer.cast("B")
         if len(view):
-            self.read_range(key, offset, len(view), etag, [view])
+            self.stream(key, offset, RangeSink(len(view), view), etag)
 
-    def read_range(
-        self, key: str, offset: int, size_bytes: int, etag: str | None, views: Iterable[memoryview]
-    ) -> None:
-        """Like `read_into`, but fills one view after the other. Together they have *size_bytes*, above 0."""
+    def stream(self, key: str, offset: int, sink: RangeSink, etag: str | None) -> None:
+        """Like `read_into`, but passes a range that is not empty to *sink*."""
+        size_bytes = sink.size_bytes
         parameters: dict[str, Any] = {} if etag is None else {"IfMatch": f'"{etag}"'}
         wanted = f"bytes={offset}-{offset + size_bytes - 1}"
         answer = self._client.call("get_object", key, Range=wanted, **parameters)
@@ -221,7 +220,7 @@ class S3Store(S3Listing):
                     f"reading {self.url(key)}: requested {size_bytes} bytes from {offset},"
                     f" received {length} from {start}"
                 )
-            for view in views:
+            for view in sink.windows():
                 self._client.receive(key, answer["Body"], view)
 
     def _etag(self, key: str, answer: Any) -> str:

@@ -24,11 +24,10 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 
-from fs.cache.downloads.streamed_range import RangeSink
 from fs.cache.replica_reader import StillHashing
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import (
@@ -42,6 +41,7 @@ from fs.storage.base import (
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.piece_tables import REPLICA_PREFIX
+from fs.storage.range_sink import RangeSink, RangeStreamer
 from fs.types import InodeNumber
 from replicator.cluster.transport import messages
 from replicator.cluster.transport.lateness import Lateness
@@ -343,10 +343,13 @@ class PeerClient:
         if self._store is not None and not PeerKey.is_peer_key(key):
             self._store.read_into(key, offset, buffer, etag)
         else:
-            self.stream(key, offset, RangeSink(len(buffer), buffer))
+            self.stream(key, offset, RangeSink(len(buffer), buffer), etag)
 
-    def stream(self, key: str, offset: int, sink: RangeSink) -> None:
-        """Passes bytes of a replica from *offset* on to *sink*."""
+    def stream(self, key: str, offset: int, sink: RangeSink, etag: str | None) -> None:
+        """Passes bytes of the file from *offset* on to *sink*."""
+        if self._store is not None and not PeerKey.is_peer_key(key):
+            cast(RangeStreamer, self._store).stream(key, offset, sink, etag)
+            return
         wanted = PeerKey.parse(key)
         step_bytes = messages.MAX_RANGE_BYTES
         for start in range(0, sink.size_bytes, step_bytes):

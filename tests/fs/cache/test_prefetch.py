@@ -86,11 +86,11 @@ def test_late_answer_to_a_cancelled_guess_changes_nothing(tmp_path, monkeypatch)
     answer, has_ended, receive = threading.Event(), threading.Event(), StreamedRange.receive
 
     async def test(node):
-        def receive_late(*arguments):
+        def receive_late(*arguments, **options):
             monkeypatch.undo()
             token.run_sync_soon(scope.cancel)
             answer.wait(DEADLINE_S)
-            receive(*arguments)
+            receive(*arguments, **options)
             has_ended.set()
 
         ino, token = await node.remote("f", DATA, digests=False), trio.lowlevel.current_trio_token()

@@ -39,6 +39,7 @@ from fs.storage.base import (
     require_etag,
 )
 from fs.storage.object_metadata import foreign_metadata, is_symlink
+from fs.storage.range_sink import RangeSink
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 MAX_META_BYTES = 2048
@@ -164,6 +165,11 @@ class MemoryStore:
                 f"{self.url(key)}: {len(buffer)} bytes from {offset} wanted, it has {len(found.data)}"
             )
         buffer.cast("B")[:] = data
+
+    def stream(self, key: str, offset: int, sink: RangeSink, etag: str | None) -> None:
+        self.read_into(key, offset, data := memoryview(bytearray(sink.size_bytes)), etag)
+        for view in sink.windows():
+            view[:], data = data[: len(view)], data[len(view) :]
 
     # multipart uploads
 

@@ -1,5 +1,6 @@
 """The timing of Amazon S3 and the limits of one prefix, from its performance guidelines and from awslabs/aws-c-s3."""
 
+import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable
@@ -30,6 +31,7 @@ _WRITES = {
     "delete",
     "abort",
 }
+_READS = "read_into", "stream"
 
 
 class AmazonTiming:
@@ -66,6 +68,8 @@ class AmazonTiming:
         if name == "copy" and (source := self._store._objects.get(args[0])):
             block_on(self._copy, node, len(source.data))
         size_bytes = len(args[-1]) if name in ("put_part", "copy_part") else 0
+        if name in _READS:
+            size_bytes = len(args[2]) if name == "read_into" else args[2].size_bytes
         block_on(self._request, node, name, size_bytes)
         result = method(*args, **options)
         if name == "put_part":
@@ -76,6 +80,12 @@ class AmazonTiming:
     async def _sleep(self, length_s: float) -> None:
         await self._clock.sleep(length_s)
         self._clock.touch()
+
+    async def carry(self, node: str, size_bytes: int, most_bytes_per_s: float = math.inf) -> None:
+        """Waits until the link of a node has carried some bytes, after those that it was given before."""
+        now_s = trio.current_time()
+        self._idle_s[node] = max(now_s, self._idle_s[node]) + size_bytes / self._link_bytes_per_s
+        await self._sleep(max(self._idle_s[node] - now_s, size_bytes / most_bytes_per_s))
 
     async def _request(self, node: str, name: str, size_bytes: int = 0) -> None:
         """Waits until the store executes a request. The prefix takes the requests of one second at once."""
@@ -89,10 +99,10 @@ class AmazonTiming:
         self.requests[node, name] += 1
         size_bytes *= self._scale
         if name == "put_part":
-            self._idle_s[node] = (
-                max(now_s, self._idle_s[node]) + size_bytes / self._link_bytes_per_s
-            )
-            await self._sleep(max(self._idle_s[node] - now_s, size_bytes / CONNECTION_BYTES_PER_S))
+            await self.carry(node, size_bytes, CONNECTION_BYTES_PER_S)
+        elif name in _READS:
+            await self._sleep(first_byte_s)
+            await self.carry(node, size_bytes, CONNECTION_BYTES_PER_S)
         else:
             await self._sleep(first_byte_s + size_bytes / COPY_BYTES_PER_S)
 

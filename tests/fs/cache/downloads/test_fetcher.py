@@ -137,9 +137,7 @@ def test_direct_readers_get_only_verified_blocks(make: Make) -> None:
         ino = await node.remote("f", data)
         await node.open(ino)
         node.store.spoil = spoil
-        end = await ask(0)
-        assert len(node.store.reads) == 2, "a header has started a deep readahead"
-        assert await ask(end) <= 40 * MIB
+        assert await ask(await ask(0)) <= 40 * MIB
         assert {read[1] for read in node.store.reads} == {*range(0, len(data), 8 * MIB)}
         assert await ask(24 * MIB) == 40 * MIB
         with pytest.raises(FsError):

@@ -39,7 +39,7 @@ class WithReplica(OddStore):
     def rank_of(self, found):
         return self.rank if found.key == REPLICA_PREFIX else CopyRank.STORE
 
-    def stream(self, key, offset, sink):
+    def stream(self, key, offset, sink, etag):
         try:
             self.send(self, sink)
         finally:
@@ -118,7 +118,12 @@ class Rivals:
     def ask(self):
         self.calls_left -= 1
         with contextlib.suppress(StoreError):
-            self.range.receive(self, self.rng.choice([REPLICA_PREFIX, "object"]), None)
+            self.range.receive(
+                self,
+                self.rng.choice([REPLICA_PREFIX, "object"]),
+                None,
+                has_bucket=self.rng.random() < 0.5,
+            )
 
     def read_into(self, key, offset, window, etag):
         window[:] = self.data[offset : offset + len(window)]
@@ -133,7 +138,7 @@ class Rivals:
             self.end = min(self.end, 8 * self.rng.randrange(6))
             self.range.cut(self.end)
 
-    def stream(self, key, offset, sink):
+    def stream(self, key, offset, sink, etag):
         for size_bytes in (self.rng.randrange(sink.size_bytes), sink.size_bytes):
             for position in range(0, size_bytes, len(sink.window)):
                 window = sink.window[: sink.size_bytes - position]

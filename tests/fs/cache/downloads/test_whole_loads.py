@@ -1,4 +1,4 @@
-"""An open downloads a whole file only for a program that has read similar files whole."""
+"""An open downloads a whole file if the allowance covers it, or for a program that has read similar files whole."""
 
 import os
 import threading
@@ -6,8 +6,10 @@ import threading
 import pytest
 import trio
 
-from fs.cache.downloads import fetcher, whole_loads
+from fs.cache.downloads import fetcher, readahead, whole_loads
+from fs.cache.downloads.partial_file import AHEAD_BYTES, RANGE_BYTES
 from fs.storage.base import StoreError
+from fs.threads import for_each
 from fs.types import FH_CACHED
 from tests.support.nodes.fetch_node import FetchNode
 from tests.support.waiting import DEADLINE_S
@@ -24,6 +26,11 @@ def node(tmp_path, monkeypatch):
     node = FetchNode(tmp_path)
     yield node
     node.close()
+
+
+@pytest.fixture
+def without_allowance(monkeypatch):
+    monkeypatch.setattr(readahead.Readahead, "take_all", lambda *arguments: False)
 
 
 def opens(node, *loads):
@@ -60,10 +67,38 @@ def opens(node, *loads):
         pytest.param([["a.pt", 1, SIZE, None], ["b.pt", 1, SIZE, None]], False, id="unknown"),
     ],
 )
+@pytest.mark.usefixtures("without_allowance")
 def test_an_open_fetches_only_after_whole_loads(node, loads, is_fetched):
     assert opens(node, *loads) == [False] * (len(loads) - 1) + [is_fetched]
 
 
+def test_opens_fetch_files_until_the_allowance_is_spent(node, monkeypatch):
+    monkeypatch.setattr(readahead, "REFILL_S", 1e9)
+    monkeypatch.setattr(whole_loads, "ALLOWED_WAIT_S", DEADLINE_S)
+    blocks = AHEAD_BYTES // RANGE_BYTES  # a small file counts as one
+    looks = [(f"{number}.pt", 0) for number in range(blocks + 2)]
+    assert opens(node, *looks) == [True] * blocks + [False] * 2
+
+
+def test_all_readers_of_a_file_wait_for_one_download(node, monkeypatch):
+    monkeypatch.setattr(whole_loads, "ALLOWED_WAIT_S", DEADLINE_S)
+    node.program, handles = "trainer", []
+
+    async def open_file(ino):
+        handles.append(await node.open(ino))
+
+    async def main():
+        async with node.running():
+            ino = await node.remote("a.pt", os.urandom(SIZE))
+            node.fetcher._downloads.allowance_at_start().left_bytes = RANGE_BYTES
+            await for_each([ino] * 4, open_file, 4)
+
+    trio.run(main)
+    assert all(fh & FH_CACHED for fh in handles)
+    assert len(node.store.reads) == 1
+
+
+@pytest.mark.usefixtures("without_allowance")
 def test_a_program_that_turns_to_slices_is_noticed(node, monkeypatch):
     monkeypatch.setattr(whole_loads, "UNSEEN_PER_LOAD", 2)
     slices = [(f"{name}.pt", 0.1) for name in "bcde"]
@@ -71,7 +106,10 @@ def test_a_program_that_turns_to_slices_is_noticed(node, monkeypatch):
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_an_open_outlasts_a_failing_source(node, monkeypatch, is_silent):
+@pytest.mark.parametrize("by_habit", [False, True])
+def test_an_open_outlasts_a_failing_source(node, monkeypatch, request, is_silent, by_habit):
+    if by_habit:
+        request.getfixturevalue("without_allowance")
     ended = threading.Event()
 
     def fail(offset, size):
@@ -81,5 +119,6 @@ def test_an_open_outlasts_a_failing_source(node, monkeypatch, is_silent):
     opens(node, ["a.pt"])
     node.store.before = fail
     monkeypatch.setattr(fetcher, "LOAD_CHECK_S", 0.2)
+    monkeypatch.setattr(whole_loads, "ALLOWED_WAIT_S", 0.2)
     assert opens(node, ["b.pt", 0]) == [False]
     ended.set()

@@ -14,6 +14,7 @@ from fs.storage.body import FileBody
 from fs.storage.checksums import digest
 from fs.storage.movers.buffers import new_buffer
 from fs.storage.options import S3Options, open_store
+from fs.storage.range_sink import RangeSink
 from fs.storage.request_metrics import MeteredStore
 from fs.storage.s3.mover_store import MovedStore, store_movers
 from tests.fs.storage.conftest import credentials  # noqa: F401
@@ -63,6 +64,25 @@ def test_mover_gives_the_results_and_errors_of_the_store(
     with pytest.raises(ObjectMissing):
         read(store, "b", 0, None)
     assert not {"put_part", "read_into"} & {name for name, _ in site.here.calls}
+
+
+@pytest.mark.parametrize("mover", ["none", "working", "killed", "abandoned"])
+def test_a_range_passes_through_a_small_window(site: SimpleNamespace, mover: str) -> None:
+    etag, pid = site.here.put("a", DATA, {}), 0 if mover == "none" else start_mover(site.pool)
+    received, window = bytearray(len(DATA) - 77), memoryview(new_buffer(MIB))
+
+    def take(position: int, data: memoryview) -> None:
+        received[position : position + len(data)] = data
+        if mover == "killed" and not position:
+            kill_pid(pid, signal.SIGKILL)
+
+    if mover == "abandoned":
+        with pytest.raises(ZeroDivisionError):
+            site.moved.stream("a", 0, RangeSink(len(DATA), window, lambda *_: 1 / 0), etag)
+    site.moved.stream("a", 77, RangeSink(len(received), window, take), etag)
+    assert received == DATA[77:]
+    if mover != "killed":  # it may have sent the next window
+        assert site.here.received_bytes == len(received) * (mover == "none")
 
 
 def test_worker_repeats_the_request_of_a_killed_mover(site: SimpleNamespace) -> None:

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from fs.storage.movers import pool as pool_module
-from fs.storage.movers.buffers import is_movable, map_windows, new_buffer, place_of
+from fs.storage.movers.buffers import is_movable, map_view, new_buffer, place_of
 from fs.storage.movers.pool import MoverKind, MoverPool
 from tests.fs.storage.movers.lib import pool_of, start_mover
 from tests.support.harness import REPO_ROOT, kill_pid
@@ -116,8 +116,7 @@ def test_mover_of_another_version_is_reported_and_not_used(
 def test_view_of_a_buffer_can_be_mapped_again() -> None:
     buffer = new_buffer(2 << 20)
     view = memoryview(buffer)[5000:]
-    for window in map_windows(*place_of(view), 1 << 20):
-        window[:] = b"x" * len(window)
+    map_view(*place_of(view), 1 << 20)[:] = b"x" * (1 << 20)
     assert buffer[:] == bytes(5000) + b"x" * (1 << 20) + bytes((1 << 20) - 5000)
     assert is_movable(view) and not is_movable(view[:100])
     assert not is_movable(memoryview(bytearray(2 << 20)))
