@@ -19,6 +19,7 @@ from fs.checkpoints.exports import is_final_model
 from fs.checkpoints.names import recognise
 from fs.checkpoints.records import SavedFile, VersionId, WholeSave
 from fs.errors import CkptfsError, FsError
+from fs.metadata.bucket_catalog import BucketCatalog
 from fs.metadata.paths import directory_of, paths_above
 from fs.policy.series import UploadAction
 from fs.storage.object_metadata import name_of_part
@@ -178,12 +179,24 @@ async def _add_idle(
             is_current = True
     remarks += [] if is_current else [UNCONFIRMED]
     async for _, save, is_whole in in_slices(table.without(active)):
-        if save is not None:
+        if save is not None and not _is_removed(node, save.largest().key):
             largest, newest = save.largest(), _named(save, is_proven=is_whole and not save.doubt)
             stored = newest if is_whole else None
             report = RunReport("", largest.uid, newest, stored, stored, is_whole, is_whole)
             row = _Series(report, [largest.key], list(save.files))
             by_run[home_of(largest.key, _group_of(node))].append(row)
+
+
+def _is_removed(node: Node, key: str) -> bool:
+    """Returns whether the mount knows without the store that a key has no file."""
+    parent, shared = ROOT_INO, node.vfs.shared
+    for name in map(name_of_part, key.split("/")):
+        if (attr := node.core.index.child(parent, name)) is None:
+            if isinstance(node.bucket, BucketCatalog):
+                return node.bucket.denies(parent, name)
+            return shared is not None and not shared.is_unlisted(parent)
+        parent = attr.ino
+    return False
 
 
 def _group_of(node: Node) -> GroupOf:

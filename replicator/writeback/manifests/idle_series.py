@@ -2,8 +2,8 @@
 
 Invariants:
 - A checkpoint counts as stored only after a listing has shown its files.
-- A manifest is read once for each of its versions. Apart from new ones, one look checks at most `AT_ONCE` checkpoints,
-  in turns.
+- A manifest is read once for each of its versions. Apart from new ones, one look checks at most `RECHECKED`
+  checkpoints, in turns.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from fs.storage.manifests import Manifest, manifest_key, read_record
 from fs.threads import for_each, run_in_thread
 from fs.types import NO_INODE
 
-AT_ONCE = 16
+AT_ONCE = RECHECKED = 16
 VALID_S = 60.0
 
 
@@ -71,7 +71,7 @@ class IdleSeriesTable:
                 self._series.pop(key, None)
                 self._series[key] = series
 
-            due = [*sorted(etags.keys() - self._series.keys()), *list(self._series)[:AT_ONCE]]
+            due = [*sorted(etags.keys() - self._series.keys()), *list(self._series)[:RECHECKED]]
             await for_each(due, check, AT_ONCE)
             self._looked_s = began_s
 

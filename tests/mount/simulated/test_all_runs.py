@@ -7,6 +7,7 @@ import pytest
 from fs.types import Op
 from mount.monitoring import metrics
 from mount.node.elected import runs
+from replicator.writeback.manifests import idle_series
 from tests.support.virtual.cluster import LEASE_S, run
 from tests.support.virtual.network import ETCD, PEERS, STORE
 from tests.support.virtual.writer import Process
@@ -102,6 +103,46 @@ def test_a_new_mount_lists_the_runs_of_the_store_that_one_may_see(nodes):
         rows, _ = await table(members[-1], BOB)
         assert list(rows) == ["half/run", "open/run"]
         assert names_of(rows["half/run"]) == ["step_1", None, None]
+
+    run(story, has_store=True)
+
+
+@KINDS
+@pytest.mark.parametrize("is_new_mount", [False, True], ids=["active", "idle"])
+def test_the_table_follows_removals_renames_and_rewinds(nodes, is_new_mount, monkeypatch):
+    async def story(cluster):
+        members = await mounts(cluster, 1 if is_new_mount else nodes)
+        for name in ("removed", "renamed", "rewound"):
+            for step in (1, 2):
+                await save(members[-1], name, [f"step_{step}.pt"])
+                await members[-1].ask("wait")
+        if is_new_mount:
+            await members[-1].umount()
+            await cluster.sleep(7200)
+            members = await mounts(cluster, nodes)
+        node = members[-1]
+        assert len((await table(node))[0]) == 3
+        monkeypatch.setattr(idle_series, "RECHECKED", 0)
+        for path in ("removed/step_1.pt", "removed/step_2.pt", "rewound/step_2.pt"):
+            await node.remove(path)
+        await node.rmdir("removed")
+        await node.rename("renamed", "moved")
+        for member in members:
+            member.cut(STORE)
+        rows, remarks = await table(node)
+        if "rewound" in rows:
+            assert "step_2" not in names_of(rows.pop("rewound"))
+        else:  # only the store knows its other save
+            assert is_new_mount and remarks
+        assert [(name, row.is_newest_durable) for name, row in rows.items()] == [("moved", False)]
+        for member in members:
+            member.heal()
+        await node.ask("wait")
+        await cluster.sleep(10)
+        assert {name: names_of(row) for name, row in (await table(node))[0].items()} == {
+            "moved": ["step_2"] * 3,
+            "rewound": ["step_1"] * 3,
+        }
 
     run(story, has_store=True)
 
