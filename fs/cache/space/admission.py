@@ -105,6 +105,7 @@ class Admission:
         bulk: BulkWrites | None = None,
     ) -> None:
         self._bulk = bulk
+        self.held_writes = 0
         self.shortages = Shortages()
         self._spiller = spiller
         self._saves_fit = saves_fit
@@ -292,7 +293,11 @@ class Admission:
     async def wait_for_space(self, ino: int, size: int, deadline_s: float) -> bool:
         """Requests space and waits for it. Returns False if there is none before *deadline_s* (trio's clock)."""
         if self._bulk and (held := self._writers.get(ino)) and held.is_held and held.source:
-            await self._bulk.wait(held.source, *self._sizes_for(held.source))
+            self.held_writes += 1
+            try:
+                await self._bulk.wait(held.source, *self._sizes_for(held.source), self.full_wait_s)
+            finally:
+                self.held_writes -= 1
             held.is_held, deadline_s = False, trio.current_time() + self.full_wait_s
         began_s = checked_s = trio.current_time()
         if (

@@ -70,8 +70,11 @@ class BulkWrites:
                 pass
         return self._exceeds(source, room_bytes)
 
-    async def wait(self, source: Source, coming_bytes: int, arena_bytes: int) -> None:
-        """Returns when the backlog has shrunk, or has stopped shrinking."""
+    async def wait(
+        self, source: Source, coming_bytes: int, arena_bytes: int, full_wait_s: float
+    ) -> None:
+        """Returns when the backlog has shrunk, or has stopped shrinking. Beside a job, that takes *full_wait_s*."""
+        stall_s = full_wait_s if self._savers - {source} else min(STALL_S, full_wait_s)
         async with self._looking[source]:
             advanced_s, hurry_s = trio.current_time(), 0.0
             while self._exceeds(source, RESUME_SHARE * arena_bytes - coming_bytes):
@@ -79,7 +82,7 @@ class BulkWrites:
                 has_shrunk = await self._forget_durable(source, evicts=True)
                 if has_shrunk or self._owner.is_uploading():
                     advanced_s = now_s
-                elif now_s > advanced_s + STALL_S:
+                elif now_s > advanced_s + stall_s:
                     self._forget(source, list(self._files[source]))
                 if now_s >= hurry_s and (files := self._files.get(source)):
                     # Otherwise the next cut would wait for the close of the file that waits here.

@@ -38,7 +38,7 @@ def _cache_status(node: Node) -> CacheStatus:
     return {
         "evicted_files": evictor.evicted_files,
         "evicted_bytes": evictor.evicted_bytes,
-        "waiting_for_room": len(evictor.space_requests),
+        "waiting_for_room": len(evictor.space_requests) + cache.manager.admission.held_writes,
         "fetched_bytes": fetcher.fetched_bytes,
         "wrong_answers": fetcher.wrong_answers,
         "scrub": cache.scrubber.status(),
