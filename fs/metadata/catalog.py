@@ -199,6 +199,10 @@ class SharedCatalog(Catalog, Protocol):
         """Reads the attributes of an inode again if they may be outdated."""
         ...
 
+    def attributes_s(self, node: int) -> float:
+        """Returns for how long no other node can change a file that was just looked up. Usually 0."""
+        ...
+
     def valid_s(self, node: int) -> float:
         """Returns how long `refresh` would still accept the attributes of an inode."""
         ...

@@ -80,6 +80,7 @@ class ClusterCatalog:
         self._hot = calls.hot
         self.directories = DirectoryRights(etcd, transactions, inodes, access.listings)
         self.note_append, self.logs_with_rights = rights.note_append, rights.logs
+        self.attributes_s = self.directories.attributes_s
         self.reader = reader = NameReader(
             access, transactions, inodes, rights, self.directories, subscriptions, calls, cache_s
         )

@@ -7,6 +7,7 @@ directory, and then reads all its names with one request. Until the right ends, 
 Invariants:
 - Many nodes can have the right to one directory. It is a right to read: each change still waits for etcd.
 - A node uses a right only if etcd has had its key since before the listing, and only for `TERM_S` after a renewal.
+- It deletes that key only when the kernel's cache of the attributes has expired too.
 - A right costs no more than the lookups that have earned it, and ends when they do.
 """
 
@@ -19,7 +20,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from fs.types import Attr, InodeNumber
+from fs.fuse.hot_directories import KERNEL_S, TICK_S
+from fs.types import NO_INODE, Attr, InodeNumber
 from replicator.cluster.etcd import Etcd, EtcdError, Txn, below
 from replicator.cluster.names.directory_recalls import TERM_S
 from replicator.cluster.names.inodes import Inodes
@@ -46,7 +48,7 @@ MAX_SERIES, MAX_RIGHTS = 256, 8
 
 
 @dataclass
-class _Series:
+class _Lookups:
     """Lookups in one directory. *revision*: of etcd at the first one. *due*: the count that earns the right."""
 
     revision: int
@@ -56,13 +58,14 @@ class _Series:
 
 
 @dataclass
-class _Right:
+class _DirectoryRight:
     """*revision*: of its key. *listed*: etcd's revision before the listing, and the cache's updates after it."""
 
     used_s: float
     revision: int = 0
     until_s: float = -math.inf
     listed: tuple[int, int] | None = None
+    cached_until_s: float = -math.inf  # by the kernel
 
 
 def _has_same_state(attr: Attr, record: Record) -> bool:
@@ -82,8 +85,9 @@ class DirectoryRights:
         self._inodes = inodes
         self._cache = inodes.cache
         self._listings = listings
-        self._series: OrderedDict[InodeNumber, _Series] = OrderedDict()
-        self._rights: dict[InodeNumber, _Right] = {}
+        self._series: OrderedDict[InodeNumber, _Lookups] = OrderedDict()
+        self._rights: dict[InodeNumber, _DirectoryRight] = {}
+        self._vouched = NO_INODE, 0  # the directory and the node id of the last such file
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -116,14 +120,25 @@ class DirectoryRights:
         # a log may have lines that etcd lacks, and a change of a hard link needs its other names
         is_plain = not (record.right_holder or record.links > 1 or stat.S_ISDIR(found.mode))
         is_current = self._inodes.node(record.ino) == found.ino and _has_same_state(found, record)
+        if is_plain and is_current:
+            self._vouched = place[0], found.ino
         return is_plain and is_current
+
+    def attributes_s(self, node: int) -> float:
+        """Returns how long the kernel may cache the attributes of the file for which this node has just vouched."""
+        (directory, vouched), self._vouched = self._vouched, (NO_INODE, 0)
+        right, until_s = self._rights.get(directory), trio.current_time() + KERNEL_S + TICK_S
+        if vouched != node or right is None or until_s > right.until_s:
+            return 0.0
+        right.cached_until_s = until_s
+        return KERNEL_S
 
     def note_lookup(self, place: Place) -> None:
         """Notes that etcd has answered a program's lookup."""
         directory, now_s = place[0], trio.current_time()
         series = self._series.pop(directory, None)
         if series is None or now_s > series.used_s + PAUSE_S:
-            series = _Series(self._etcd.seen_revision, now_s)
+            series = _Lookups(self._etcd.seen_revision, now_s)
         self._series[directory], series.used_s = series, now_s
         if len(self._series) > MAX_SERIES:
             self._series.popitem(last=False)
@@ -132,7 +147,7 @@ class DirectoryRights:
         series.names.add(place[1])
         if len(series.names) >= series.due and self._nursery is not None and self._may_take():
             self._recalls.own.add(directory)
-            self._rights[directory] = right = _Right(now_s)
+            self._rights[directory] = right = _DirectoryRight(now_s)
             self._nursery.start_soon(self._hold, directory, series, right)
 
     def _may_take(self) -> bool:
@@ -140,7 +155,7 @@ class DirectoryRights:
         is_ready = transactions.claimed.is_set() and not transactions.hard_mount.is_full
         return is_ready and len(self._recalls.own) < MAX_RIGHTS and not self._recalls.is_unsure
 
-    async def _hold(self, directory: InodeNumber, series: _Series, right: _Right) -> None:
+    async def _hold(self, directory: InodeNumber, series: _Lookups, right: _DirectoryRight) -> None:
         """Takes a right, keeps it while it is used, and gives it up."""
         key = holder_key(directory, self._inodes.me.arena)
         series.due = 2 * len(series.names)
@@ -151,11 +166,12 @@ class DirectoryRights:
             log.debug("the right to directory %d ends: %s", directory, error)
         self._rights.pop(directory, None)
         if right.revision:
+            await trio.sleep_until(right.cached_until_s)
             with contextlib.suppress(EtcdError):  # the next change of the directory deletes it
                 await self._etcd.txn(Txn().require_revision(key, right.revision).delete(key))
         self._recalls.own.remove(directory)
 
-    async def _is_worth_taking(self, directory: InodeNumber, series: _Series) -> bool:
+    async def _is_worth_taking(self, directory: InodeNumber, series: _Lookups) -> bool:
         """Returns False for a directory that is too large, or in which other nodes are saving too."""
         names = below(names_head(directory))
         count = (await self._etcd.txn(Txn().get(*names, count_only=True))).counts[0]
@@ -170,7 +186,7 @@ class DirectoryRights:
         writers = {decode(kv.key, kv.value or b"").writer for kv in result.found[0]}
         return writers <= {self._inodes.me.arena}
 
-    async def _keep(self, directory: InodeNumber, right: _Right) -> None:
+    async def _keep(self, directory: InodeNumber, right: _DirectoryRight) -> None:
         if not await self._renew(directory, right):
             return
         revision = right.revision
@@ -184,7 +200,7 @@ class DirectoryRights:
             if not (is_used and directory in self._rights and await self._renew(directory, right)):
                 return
 
-    async def _renew(self, directory: InodeNumber, right: _Right) -> bool:
+    async def _renew(self, directory: InodeNumber, right: _DirectoryRight) -> bool:
         """Puts the key of a right. Returns False if the right was recalled, or another node has ended it."""
         key, began_s = holder_key(directory, self._inodes.me.arena), trio.current_time()
         txn = Txn().require_absent(recalled_key(directory)).put(key, b"")

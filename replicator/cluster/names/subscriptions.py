@@ -39,7 +39,7 @@ from replicator.cluster.etcd import (
 )
 from replicator.cluster.names.etcd_access import MAX_REMEMBERED
 from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.recalls import MAX_POLL_S, POLL_S
+from replicator.cluster.names.recalls import MAX_POLL_S
 from replicator.cluster.names.records import (
     Found,
     Place,
@@ -54,6 +54,7 @@ from replicator.cluster.schema import BadRecord, decode, encode
 log = logging.getLogger("ckptfs.cluster")
 
 LEASE_S = 120  # a node takes a new lease after half of that
+FIRST_POLL_S = 0.002  # a subscriber needs two requests to answer
 NEW_PER_READ = 7  # subscriptions; etcd accepts 128 operations in a transaction
 
 
@@ -327,7 +328,9 @@ class Subscriptions:
         began_s, waiting = trio.current_time(), list(notices)
         with trio.move_on_after(cache_s):
             while waiting:
-                await trio.sleep(min(MAX_POLL_S, POLL_S + (trio.current_time() - began_s) / 4))
+                await trio.sleep(
+                    min(MAX_POLL_S, FIRST_POLL_S + (trio.current_time() - began_s) / 4)
+                )
                 waiting = await self._existing(waiting)
         self._overdue.update((notices[key], key) for key in waiting)
 
