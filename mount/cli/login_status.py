@@ -31,6 +31,7 @@ from mount.console.output import (
 from mount.login.job import POLL_S, JobSight, JobWatch, has_direct_job, read_job
 from mount.login.places import NOT_ALL, bucket_store, plain_store, stores_below
 from mount.login.store import PlainStore, UnmountedStore
+from mount.protocol.calls import path_of
 
 NAMES_LISTED = 3
 
@@ -100,6 +101,9 @@ def _print_run(path: str, store: UnmountedStore, key: str, status: RunStatus) ->
     job, stored = store.job, "no complete save"
     if save := status.in_store:
         stored = f"{save.title}, {age_text(save.saved_ns)} ago, {size_text(status.size_bytes)}"
+        home = os.path.dirname(save.path) if save.numbers else save.path
+        if not status.is_file and (folder := os.path.relpath(home or ".", path_of(key))) != ".":
+            stored += f", in {folder}/; `ckptfs ls` shows the newest save of each directory"
     is_bare = job.state == "unknown" and store.was_never_mounted()
     text = "no job has had a mount here" if is_bare else job.describe()
     if isinstance(store, PlainStore) and has_direct_job(store.root):

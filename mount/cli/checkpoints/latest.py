@@ -92,8 +92,9 @@ def latest(
     or memory (only on this node). With -q only the path is printed.
 
     Exit status: 1 if there is no complete checkpoint, or no such directory. 7 if ckptfs cannot tell, because the
-    directory or a checkpoint that may be the newest cannot be read: try again, and do not start the job from the
-    beginning. In both cases --link does not change the symlink.
+    directory or a checkpoint that may be the newest cannot be read, or because a store has none while its mount may
+    have one in RAM: try again, and do not start the job from the beginning. In both cases --link does not change the
+    symlink.
 
     Example: ckptfs latest /fsx/me/run --link
     """
@@ -106,7 +107,8 @@ def latest(
         )
         found, doubt, skipped = _Newest(None)
         behind = run.why_behind(key_of(relative)) if isinstance(run, WithoutMount) else ""
-        if not behind or (store.exists(relative) if store else os.path.lexists(directory)):
+        exists = store.exists(relative) if store else os.path.lexists(directory)
+        if exists or not behind:
             if store is None:
                 _require_directory(directory)
             elif (kind := store.kind_at(relative)) != "directory":
@@ -114,7 +116,10 @@ def latest(
             with late_progress("checking", quiet=quiet or as_json) as on_progress:
                 found, doubt, skipped = _find_newest(run, relative, tier, on_progress, quiet=quiet)
         if behind and found is None:
-            raise CkptfsError(f"the directory has no complete one, but {behind}")
+            lack = (
+                "the directory has no complete one" if exists else "the store lacks the directory"
+            )
+            raise CkptfsError(f"{lack}, but it may be in RAM: {behind}")
     except _NoDirectory, NoSuchFile, InvalidStoreOption, run_dir.NoSuchMount:
         raise
     except (CkptfsError, OSError) as error:

@@ -130,9 +130,19 @@ def test_status_follows_the_pointer(bucket):
     )
 
 
+def test_status_above_runs_names_the_run(bucket):
+    bucket.put("a/step_5/model.pt", weights(), age_s=600)
+    bucket.put("b/step_2/model.pt", weights())
+    for path, has_folder in (("", True), ("/b", False)):
+        assert run(cli, ["status", bucket.url + path]) == 0
+        text = " ".join(bucket.capsys.readouterr().out.split())
+        assert "step_2" in text and ("in b/;" in text) == has_folder
+
+
 def test_missing_run_is_unknown_while_a_mount_runs(bucket):
     bucket.own(released=False)
-    assert "the cluster is running" in bucket.ask("latest", "run", 7)["error"]
+    error = bucket.ask("latest", "run", 7)["error"]
+    assert "lacks the directory" in error and "the cluster is running" in error
     bucket.own(released=True)
     assert bucket.ask("latest", "run", 1)["error"].endswith("no such directory")
 
