@@ -174,7 +174,7 @@ class Parts:
         remote, elsewhere = transfer.remote, [left[key] for key in left if key not in kept]
         holding = remote.holding(elsewhere) if remote and elsewhere else contextlib.nullcontext()
         async with holding, trio.open_nursery() as nursery:
-            queues = NodeQueues(nursery, transfer.sizes.uploads)
+            queues = self._new_queues(nursery)
             async for key, attr in in_slices(list(left.items())):
                 sender = transfer.sender_of(attr, is_here=key in self._pins)
                 queues.add(sender, attr.size, partial(send, key))
@@ -194,11 +194,15 @@ class Parts:
                         waits[key].cancel()
         return lost
 
+    def _new_queues(self, nursery: trio.Nursery) -> NodeQueues:
+        transfer = self.transfer
+        return NodeQueues(nursery, transfer.sizes.uploads, transfer.caller.limiter.total_tokens)
+
     async def send_early(self, scope: trio.CancelScope) -> None:
         """Sends the closed files of a save that is still running, until *scope* is cancelled."""
         with scope:
             async with trio.open_nursery() as nursery:
-                queues = NodeQueues(nursery, self.transfer.sizes.uploads)
+                queues = self._new_queues(nursery)
                 await self._queue_later_files(queues, set(), self.events.next_progress)
 
     async def _queue_later_files(

@@ -6,6 +6,7 @@ Otherwise the round ends, and a new one begins.
 
 import functools
 import stat
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -33,7 +34,14 @@ from replicator.writeback.staging.parts import Parts
 from replicator.writeback.switching.spare_copies import SpareCopies
 from replicator.writeback.transfer.inheritance import Inheritance
 from replicator.writeback.transfer.object_writer import MAX_APPEND_BYTES, Check, ObjectWriter
-from replicator.writeback.transfer.stages import ObjectStep, Stage, in_batches, in_stages, run_stage
+from replicator.writeback.transfer.stages import (
+    ObjectStep,
+    Stage,
+    in_batches,
+    in_stages,
+    run_stage,
+    with_directories,
+)
 
 CONFIRM_S = 2.0  # the new objects of a stage wait this long for others, to share a listing
 _MOVING = UploadDecision(UploadAction.HOLD, "files are still to be copied to their new names")
@@ -123,7 +131,12 @@ class ObjectChanges:
         def deletions(found: list[Difference]) -> list[Stage]:
             return in_stages(list(map(deletion, reversed(found))), large_bytes)[::-1]
 
-        creations = in_stages(list(map(creation, plan.uploads)), large_bytes)
+        # In a bucket, each level of directories would be one more request in a row.
+        shown = set() if self._is_directory else _shown_directories(plan.uploads)
+        steps = list(map(creation, plan.uploads))
+        creations = in_stages([step for step in steps if step.key not in shown], large_bytes)
+        if shown:
+            creations = with_directories(creations, [step for step in steps if step.key in shown])
         return [*deletions(plan.first), *creations, *deletions(plan.last)]
 
     async def _require_expected(self, found: Difference) -> StoredObject | None:
@@ -330,3 +343,16 @@ class ObjectChanges:
             and each.key not in differences.decisions
             for each in differences.of(found.ino)
         )
+
+
+def _shown_directories(uploads: list[Difference]) -> set[str]:
+    """Returns the open directories that a bucket shows anyway, with two files of a plan. No rights may change."""
+    files = (one.key for one in uploads if not (one.key.endswith("/") or one.new_names))
+    below = Counter(path + "/" for key in files for path in paths_above(key))
+    return {
+        one.key
+        for one in uploads
+        if one.new and one.key.endswith("/") and not is_private_directory(one.new.attr.mode)
+        if one.has_new_contents and below[one.key] > 1
+        if one.old is None or one.old.has_attributes_of(one.new.attr)
+    }

@@ -3,7 +3,8 @@
 Invariants:
 - An object that is the only copy of something still needed is copied before it is replaced or deleted.
 - The parts of large copies, also of renamed files, are copied beside the uploads of a round
-  (replicator.writeback.transfer.copied_uploads). The switch only completes them, in its usual order.
+  (replicator.writeback.transfer.copied_uploads). Spare copies are also completed then. The switch completes the
+  others, in its usual order.
 """
 
 import contextlib
@@ -15,9 +16,10 @@ from functools import partial
 
 import trio
 
+from fs.checkpoints.kinds import SMALL_BYTES
 from fs.fair_limiter import FairLimiter
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, UploadMissing
+from fs.storage.base import SPARE, ObjectChanged, ObjectMissing, UploadMissing, as_directory
 from fs.storage.manifests import spare_key
 from fs.storage.retry import KeyRefused
 from fs.threads import for_each, in_slices
@@ -65,10 +67,10 @@ class SpareCopies:
     def __post_init__(self) -> None:
         self._ahead: dict[str, _CopyAhead] = {}
         self._tasks: list[trio.CancelScope] = []
-        self._choosing = trio.Lock()
+        self._choosing, self._saving = trio.Lock(), trio.Lock()
 
     async def copy_ahead(self, plan: Plan) -> None:
-        """Begins the large copies that the switch to a plan should need. They last until `close`."""
+        """Begins the copies that the switch to a plan should need. They last until `close`."""
         objects, is_large = self.transfer.objects, self.copied.is_large
         replacing, renamed, senders = [], [], set[str]()
         async for found in in_slices(plan.uploads):
@@ -83,6 +85,21 @@ class SpareCopies:
             renamed = [copy for copy in renamed if copy.key not in voided]
             self._tasks.append(scope := trio.CancelScope())
             self.events.start_task(partial(self._copy_ahead, replacing, renamed, senders, scope))
+        has_parts = any(one.old and one.size > SMALL_BYTES for one in plan.uploads)
+        if has_parts and as_directory(self.transfer.store) is None:
+            self._tasks.append(scope := trio.CancelScope())
+            self.events.start_task(partial(self._save_ahead, plan.uploads, scope))
+
+    async def _save_ahead(self, uploads: list[Difference], scope: trio.CancelScope) -> None:
+        """Completes the spare copies while the round uploads. The switch makes those that fail here."""
+
+        def require_unchanged(key: str, expected: StoredObject) -> None:
+            if self.transfer.objects.get(key) != expected:
+                raise CutOutdated
+
+        with scope, contextlib.suppress(CutOutdated, KeyRefused):
+            await trio.lowlevel.checkpoint()  # `_copy_ahead` chooses its copies first
+            await self.save_kept(uploads, require_unchanged)
 
     def close(self) -> None:
         for scope in self._tasks:
@@ -163,15 +180,16 @@ class SpareCopies:
         self, uploads: list[Difference], require_unchanged: Callable[[str, StoredObject], None]
     ) -> None:
         """Makes the spare copies of a safe checkpoint beforehand, so that its names change without a gap."""
-        kept = await self._replacing_kept(uploads)
 
         async def save(found: Difference) -> None:
             if (old := found.old) and self._needs_spare(found):
                 await self.save(old, partial(require_unchanged, old.key, old))
 
-        steps = [ObjectStep(one.key, 0, False, (), partial(save, one)) for one in kept]
-        if len(uploads) > 1:
-            await run_stage(steps, self.extra_steps)
+        async with self._saving:
+            kept = await self._replacing_kept(uploads)
+            steps = [ObjectStep(one.key, 0, False, (), partial(save, one)) for one in kept]
+            if len(uploads) > 1:
+                await run_stage(steps, self.extra_steps)
 
     async def _replacing_kept(self, uploads: list[Difference]) -> list[Difference]:
         """Returns one upload for each version of a safe checkpoint that they replace."""

@@ -112,11 +112,14 @@ class RunningUploads:
 
 
 class NodeQueues:
-    """Runs uploads in *nursery*, up to *at_once* long ones for each node, in the order in which they were added."""
+    """Runs uploads in *nursery*, up to *at_once* long ones for each node, in the order in which they were added.
 
-    def __init__(self, nursery: trio.Nursery, at_once: int) -> None:
+    *requests*: how many a node sends at a time.
+    """
+
+    def __init__(self, nursery: trio.Nursery, at_once: int, requests: float) -> None:
         self._nursery = nursery
-        self._at_once = at_once
+        self._at_once, self._short_at_once = at_once, max(SHORT_AT_ONCE, requests / 2)
         # Short and long files have their own queues. Otherwise no long one would begin before the link is idle.
         self._waiting: defaultdict[_Queue, deque[_Work]] = defaultdict(deque)
         self._running: Counter[_Queue] = Counter()
@@ -126,7 +129,7 @@ class NodeQueues:
         is_short = size_bytes <= SHORT_BYTES
         queue = node, is_short
         self._waiting[queue].append(upload)
-        if self._running[queue] < (SHORT_AT_ONCE if is_short else self._at_once):
+        if self._running[queue] < (self._short_at_once if is_short else self._at_once):
             self._running[queue] += 1
             self._nursery.start_soon(self._work, queue)
 

@@ -58,6 +58,13 @@ def in_stages(steps: Sequence[ObjectStep], large_bytes: int) -> list[Stage]:
     return stages
 
 
+def with_directories(stages: list[Stage], directories: list[ObjectStep]) -> list[Stage]:
+    """Adds steps that need no order to the last stage before the pointers, as far as it has room. Pure."""
+    at = sum(not stage[0].is_pointer for stage in stages)
+    *before, last = stages[:at] or [[]]
+    return [*before, *_divide([*last, *directories], by_directory=False), *stages[at:]]
+
+
 def _by_kind(steps: list[ObjectStep]) -> tuple[Stage, Stage, Stage]:
     last = {_directory(step): step.key for step in steps}
     data: Stage = []
