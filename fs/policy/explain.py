@@ -76,6 +76,8 @@ def _explain_settings(numbered: NumberedRule, group: Group | None) -> list[str]:
         )
     if numbered.retain.mode is not RetainMode.MIRROR and group is not None:
         lines.append(f"after it is deleted here, it {_explain_retention(numbered)}")
+    elif numbered.retain.mode is not RetainMode.MIRROR:
+        lines.append(f"after it is deleted here, retain = {rule.retain!r} keeps it in the trash")
     if rule.pin:
         lines.append("never evicted from memory")
     elif rule.keep and group is not None:
@@ -94,6 +96,8 @@ def _explain_retention(numbered: NumberedRule) -> str:
     retain = numbered.retain
     if retain.mode is RetainMode.ALL:
         return "stays in the store"
+    if retain.mode is RetainMode.NTH:
+        return f"stays in the store if it is {numbered.rule.retain} of its series"
     if retain.mode is RetainMode.LAST:
         return f"stays in the store while it is one of the newest {retain.newest} there"
     return f"stays in the store until {numbered.rule.retain} after its upload"

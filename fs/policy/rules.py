@@ -41,7 +41,7 @@ PERSIST_FORMS = (
 
 
 RETAIN_FORMS = (
-    "'mirror', 'last 5' (of the checkpoints), '30d' (a duration since the upload), or 'all'"
+    "'mirror', 'last 5' or 'every 10th' (of the checkpoints), '30d' (a duration), or 'all'"
 )
 
 
@@ -70,16 +70,18 @@ class RetainMode(enum.Enum):
 
     MIRROR = "mirror"
     LAST = "last"
+    NTH = "nth"
     DURATION = "duration"
     ALL = "all"
 
 
 class Retain(NamedTuple):
-    """The parsed setting `retain`. *newest* is set for LAST, *for_ns* for DURATION."""
+    """The parsed setting `retain`. *newest* is set for LAST, *for_ns* for DURATION, *nth* for NTH."""
 
     mode: RetainMode
     newest: int = 0
     for_ns: int = 0
+    nth: int = 0
 
 
 def _doc(description: str) -> msgspec.Meta:
@@ -119,6 +121,10 @@ def parse_retain(text: str) -> Retain:
         if not 1 <= int(last[1]) <= MAX_KEEP:
             raise InvalidRule(f"retain {text!r}: must be between last 1 and last {MAX_KEEP}")
         return Retain(RetainMode.LAST, newest=int(last[1]))
+    if nth := _NTH.fullmatch(plain):
+        if not 1 <= int(nth[1]) <= 1_000_000:
+            raise InvalidRule(f"retain {text!r}: must be between every 1st and every 1000000th")
+        return Retain(RetainMode.NTH, nth=int(nth[1]))
     if re.match(r"[\d.]+ ?[a-z]", plain):
         return Retain(RetainMode.DURATION, for_ns=parse_duration_ns(plain))
     raise InvalidRule(f"retain {text!r}: allowed are {RETAIN_FORMS}")
@@ -216,7 +222,8 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         str,
         _doc(
             "which checkpoints stay in the store after they are deleted here: `mirror` (none), `last 5` (the "
-            "newest 5 of each series), `30d` (for 30 days after the upload), `all`"
+            "newest 5 of each series), `every 10th`, `30d` (for 30 days after the upload), `all`. It also keeps "
+            "deleted runs and other files [in the trash](internals/store.md#keeping-deleted-checkpoints)"
         ),
     ] = "mirror"
     keep: Annotated[

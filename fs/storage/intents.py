@@ -13,13 +13,13 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Literal
 
 import msgspec
 
 from fs.storage.base import (
     ABSENT,
-    HIDDEN,
     MANIFESTS,
     OWNER_KEY,
     SPARE,
@@ -36,22 +36,19 @@ from fs.storage.base import (
     UploadMissing,
     as_directory,
     is_silence,
+    lacks_space,
 )
 from fs.storage.directory.directories import is_staged
 from fs.storage.directory.renames import Origins
 from fs.storage.manifests import Manifest, list_records, manifest_key, read_record
-from fs.storage.object_metadata import PREFIX, is_usable_part
+from fs.storage.object_metadata import PREFIX
+from fs.storage.trash import COPY_KEY, copy_object, require_path
 
 log = logging.getLogger("ckptfs.upload")
 
 INTENTS = f"{MANIFESTS}intents/"
+REQUESTS = 32
 ATTEMPTS = 3  # the nodes of a new cluster may all be finishing it
-
-
-def _require_path(key: str) -> None:
-    parts = key.removesuffix("/").split("/")
-    if parts[0] == HIDDEN or not all(map(is_usable_part, parts)):
-        raise ValueError(f"{key!r} is no path of a mount")
 
 
 class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -60,7 +57,7 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     The contents are those of the upload, of the first of *sources* that has them, or else *data*.
     *offset*: the old object has that many bytes, and *data* are appended to it.
     *has_contents*: if not, only the author of the intent can make this change.
-    *spare*: the key to which the old object is copied first. *series*: its manifest may name such a key instead.
+    *spare*: the key to which the old object is copied first. *series*: its manifest may name a further such key.
     *predecessor*: key and ETag of the object whose rights it gets.
     """
 
@@ -78,8 +75,9 @@ class NameChange(msgspec.Struct, frozen=True, omit_defaults=True):
     predecessor: tuple[str, str] | None = None
 
     def __post_init__(self) -> None:
-        _require_path(self.key)
-        if self.spare and self.spare.rpartition("/")[0] + "/" != SPARE:
+        require_path(self.key)
+        is_spare = self.spare.rpartition("/")[0] + "/" == SPARE or COPY_KEY.fullmatch(self.spare)
+        if self.spare and not is_spare:
             raise ValueError(f"{self.spare!r} is no spare key")
 
     def has_result(self, info: ObjectInfo | None) -> bool:
@@ -96,17 +94,18 @@ class Intent(msgspec.Struct, frozen=True):
     """Without *is_whole*, it only names hidden directories for their removal.
 
     Format 1 has no appends, and only moves of directories to free names, before all *changes*.
+    Format 3 moves deleted files to the trash. It counts as begun, and each of its changes stands alone.
     """
 
-    format: Literal[1, 2]
+    format: Literal[1, 2, 3]
     moves: tuple[Move, ...]
     changes: tuple[NameChange, ...]
     is_whole: bool
 
     def __post_init__(self) -> None:
         for move in self.moves:
-            _require_path(move.source)
-            _require_path(move.key)
+            require_path(move.source)
+            require_path(move.key)
             if not (move.is_directory or (move.names == ("",) and move.etags)):
                 raise ValueError(f"the move of {move.source!r} has no ETag")
 
@@ -136,7 +135,9 @@ def finish_intents(
 
     def finish() -> None:
         missing: StoreError | None = None
-        for key, intent in read_intents(store).items():
+        intents = read_intents(store)
+        deletions = {key: intents.pop(key) for key in list(intents) if intents[key].format == 3}
+        for key, intent in intents.items():
             finisher = _Finisher(store, intent, on_progress)
             try:
                 if intent.is_whole and finisher.run():
@@ -147,6 +148,7 @@ def finish_intents(
             lost.update(finisher.lost[:1])
             _return_discarded(store, intent)
             remove_intent(store, key, intent)
+        _finish_deletions(store, deletions, on_progress)
         if missing is not None:
             raise missing
 
@@ -167,6 +169,50 @@ def finish_intents(
         "newer than this file; check that they fit together"
         for key in sorted(lost)
     ]
+
+
+def _finish_deletions(
+    store: ObjectStore, intents: dict[str, Intent], on_progress: Callable[[], None]
+) -> None:
+    """Moves the objects of some intents to the trash, unless they have been replaced."""
+    written_ns: dict[str, int] = {}
+    for key in intents:
+        with contextlib.suppress(ObjectMissing):  # another node has finished it
+            written_ns[key] = store.head(key).modified_ns
+    changes = [(one, at_ns) for key, at_ns in written_ns.items() for one in intents[key].changes]
+    is_bucket = as_directory(store) is None
+
+    def move(change: NameChange, at_ns: int) -> None:
+        try:
+            info = store.head(change.key)
+            # In a bucket, a later file with the same bytes has the same ETag.
+            if info.etag != change.before or (is_bucket and info.modified_ns > at_ns):
+                return
+            if change.key.endswith("/") and len(store.list(change.key, deep=True).objects) > 1:
+                return
+            try:
+                if not (is_bucket and change.key.endswith("/")):
+                    copy_object(store, info, change.spare, info.meta)
+            except StoreError as error:
+                if not lacks_space(error):
+                    raise
+            store.delete(change.key, change.before)
+        except ObjectMissing, ObjectChanged:
+            pass
+        except StoreRefused as error:
+            log.warning("a deleted file stays in the store: %s", error)
+
+    files = [one for one in changes if not one[0].key.endswith("/")]
+    if files:
+        with ThreadPoolExecutor(REQUESTS) as pool:
+            for _ in pool.map(lambda one: move(*one), files):
+                on_progress()
+    directories = [one for one in changes if one[0].key.endswith("/")]
+    for change, at_ns in sorted(directories, key=lambda one: one[0].key, reverse=True):
+        move(change, at_ns)
+        on_progress()
+    for key in intents:
+        store.delete(key)
 
 
 def _return_discarded(store: ObjectStore, intent: Intent) -> None:
@@ -280,9 +326,9 @@ class _Finisher:
         if change.has_result(old):
             return
         expect = None if key.endswith("/") else change.before if old else ABSENT
-        spare = self._spare_of(change)
-        if spare and old is not None and self._head(spare) is None:
-            store.copy(key, spare, old.meta, change.before)
+        for spare in {self._spare_of(change), change.spare} - {""}:
+            if old is not None and self._head(spare) is None:
+                store.copy(key, spare, old.meta, change.before)
         if change.meta is None:
             store.delete(key, expect)
         elif change.offset is not None:

@@ -176,6 +176,10 @@ DESCRIPTIONS = {
         "durable": "the store for uploads: `s3://BUCKET/PREFIX` or a directory; `none`: no store",
         "s3": "connection to S3: see the table below",
         "rules": "which files to upload and replicate: see the table below",
+        "trash_s": (
+            "how long deleted files stay in [the trash](mount-with-s3.md#undo-a-deletion), unless a rule retains them; "
+            "0 (no trash) to 31622400"
+        ),
         "part_size": (
             "size of a multipart-upload part; `5MiB` to `64MiB`; the default grows to 64 MiB for large files, and "
             "means 256 MiB in a directory"
@@ -253,7 +257,7 @@ RELOADABLE = frozenset(
     (
         "hang_timeout_s give_up_s stop_grace_s rules transfers full_wait_s read_timeout_s reserve "
         "umount_drain_s scrub_mib_s scrub_period_s replicas peer_mib_s preemption_command metrics log_format "
-        "log_level settle_s compact_etcd"
+        "log_level settle_s compact_etcd trash_s"
     ).split()
 )
 
@@ -272,6 +276,7 @@ _LIMITS = {
     "hang_timeout_s": (0.1, 86400),
     "give_up_s": (0.1, 86400),
     "stop_grace_s": (0.1, 86400),
+    "trash_s": (0, 366 * 86400),
     "transfers": (1, 256),
     "full_wait_s": (0, 86400),
     "read_timeout_s": (1, 86400),
@@ -310,6 +315,7 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     durable: str = ""
     s3: dict[str, Any] = {}
     rules: list[Rule] = []
+    trash_s: float = 86400.0
     part_size: str = "16MiB"
     transfers: int = 8
     full_wait_s: float = 60.0

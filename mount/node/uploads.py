@@ -99,6 +99,7 @@ class Uploads:
             wait_for_save=wait_for_save,
         )
         self.publisher = Publisher(self.transfer, self.schedule, core.tree, cycles.site.stand_in())
+        self.publisher.writer.trash.keep_ns = int(settings.trash_s * 1e9)
         self.notices = ChangeNotices(
             core.index, core.paths, self.schedule.book, resources.arena.now_ns, self.publisher
         )

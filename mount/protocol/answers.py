@@ -69,13 +69,17 @@ class UnsavedReport(msgspec.Struct):
 
 
 class RetainedReport(msgspec.Struct):
-    """A checkpoint that only the object store has. *problem*: why it is not complete, or ""."""
+    """A path that only the object store has. *problem*: why a checkpoint is not complete, or "".
+
+    *at_ns*: its last upload. *deleted_ns*: its deletion; 0 for a checkpoint that is still under its keys.
+    """
 
     keys: list[str]
     files: int
     size_bytes: int
     at_ns: int
     problem: str
+    deleted_ns: int = 0
 
 
 class FileResult(msgspec.Struct):
@@ -348,16 +352,19 @@ class PeekAnswer(Answer):
 
 
 class RetainedAnswer(Answer):
-    """Checkpoints that only the object store has."""
+    """Checkpoints that only the object store has, and the other paths that were *deleted*."""
 
     retained: list[RetainedReport] = []
+    deleted: list[RetainedReport] = []
 
 
 class RestoreAnswer(Answer):
-    """The number and the size of the restored files."""
+    """The number and the size of the restored files. Others are *skipped* for newer ones, or were deleted *earlier*."""
 
     files: int
     bytes: int
+    skipped: int = 0
+    earlier: int = 0
 
 
 class WhatifAnswer(Answer):

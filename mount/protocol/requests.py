@@ -152,16 +152,19 @@ class PeekRequest(PathRequest[answers.PeekAnswer], tag="peek"):
 
 
 class RetainedRequest(PathRequest[answers.RetainedAnswer], tag="retained"):
-    """Lists the checkpoints that only the object store has."""
+    """Lists the checkpoints that only the object store has, and the trash."""
 
 
 class RestoreRequest(PathRequest[answers.RestoreAnswer], tag="restore"):
     """Restores a deleted path, or its missing files, and the missing directories above it.
 
     *imports*: also objects that another program has added. No rule retains those when their files are deleted.
+    *to*: the path of a copy, which it makes instead. *erases*: it takes the path out of the trash instead.
     """
 
     imports: bool = False
+    to: bytes = b""
+    erases: bool = False
 
 
 class CheckpointsRequest(PathRequest[answers.CheckpointsAnswer], tag="checkpoints"):

@@ -51,6 +51,7 @@ from replicator.writeback.switching.displacer import Displacer
 from replicator.writeback.switching.objects import ObjectChanges
 from replicator.writeback.switching.spare_copies import SpareCopies
 from replicator.writeback.switching.switch import Switch
+from replicator.writeback.switching.trashing import Trashing
 from replicator.writeback.transfer.copied_uploads import CopiedUploads
 from replicator.writeback.transfer.directory_times import copy_times
 from replicator.writeback.transfer.inheritance import Inheritance
@@ -204,6 +205,7 @@ class Publisher:
         self.uploads.clear()
         self.claimed.clear()
         self.deletions.clear()
+        self.writer.trash.begin()
         self._reviews.clear()
         self.schedule.uploading.clear()
         try:
@@ -307,6 +309,7 @@ class Publisher:
             await self._guarded(self.remains.remove_intents)
             self.scopes.divide_idle(self._rounds)
             self.cuts.forget_removed()
+            self.writer.trash.review_if_due(self.start_task)
             self.closed.forget(self.differences.is_pending)
             if self.differences.retention.being_read:
                 await self._guarded(self._release_spares)
@@ -446,7 +449,8 @@ class Publisher:
         transfer, schedule, differences = self.transfer, self.schedule, self.differences
         writer, safe, cuts, outputs = self.writer, self.safe, self.cuts, self.outputs
         contents, parts, spares, changes = self._new_writers(unit)
-        displacer = Displacer(unit, transfer, differences, writer, self.keeper.names, cuts, changes)
+        trashing = Trashing(transfer, differences, writer.trash, self.remains, events=self)
+        displacer = Displacer(unit, transfer, differences, trashing, cuts, changes)
         cutter = Cutter(
             unit, transfer, schedule, cuts, self.scopes, outputs, contents.snapshots,
             self.closed, self.deletions, safe, self.keeper, self._unsure, self.claimed, events=self,
@@ -460,7 +464,7 @@ class Publisher:
             unit, transfer, schedule, safe, cuts, outputs, self.deletions, self._oldest_ns
         )
         return await run_round(
-            unit, self._unsure, displacer, cutter, self._planner, stager, switch, recorder
+            unit, self._unsure, displacer, cutter, self._planner, trashing, stager, switch, recorder
         )
 
     def _new_writers(self, unit: str, *, is_alone: bool = False) -> _Writers:

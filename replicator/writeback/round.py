@@ -15,6 +15,7 @@ from replicator.writeback.recording import Recorder
 from replicator.writeback.staging.stager import Stager
 from replicator.writeback.switching.displacer import Displacer
 from replicator.writeback.switching.switch import Switch
+from replicator.writeback.switching.trashing import Trashing
 from replicator.writeback.transfer.unsure_keys import UnsureKeys
 
 
@@ -24,6 +25,7 @@ async def run_round(
     displacer: Displacer,
     cutter: Cutter,
     planner: Planner,
+    trashing: Trashing,
     stager: Stager,
     switch: Switch,
     recorder: Recorder,
@@ -55,6 +57,10 @@ async def run_round(
             # If the cut lacks a file that the job has synced, such as data.db, the job's later changes wait too.
             held = cut.order.behind_missing(cut.changes) | held
             plan = await planner.plan(cut.changes, held)
+            # The objects of `rm -r run` leave only when the trash has them. Large ones get there in the background.
+            if uncopied := await trashing.take(plan):
+                held |= uncopied
+                continue
 
             # 3. Stage the contents in the store, where no reader sees them yet. All are pinned (kept open) before
             # any is sent, because the job may delete step_2/ meanwhile. These calls return the files that

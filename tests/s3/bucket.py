@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from fs.storage.base import MANIFESTS, OWNER_KEY
+from fs.storage.trash import TRASH
 from tests.support.services.rgw import Rgw
 
 MIB = 1 << 20
@@ -35,8 +36,9 @@ class Bucket:
         return bytes(answer["Body"].read())
 
     def keys(self) -> list[str]:
-        """Returns the keys in order, without the owner record and the manifests."""
-        return [key for key in self._all_keys() if not key.startswith((OWNER_KEY, MANIFESTS))]
+        """Returns the keys in order, without the owner record, the manifests and the trash."""
+        hidden = OWNER_KEY, MANIFESTS, TRASH
+        return [key for key in self._all_keys() if not key.startswith(hidden)]
 
     def _all_keys(self) -> list[str]:
         listed = self.client.list_objects_v2(Bucket=self.name)

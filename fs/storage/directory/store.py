@@ -64,6 +64,7 @@ from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor,
 from fs.storage.directory.updated_files import UpdatedFiles
 from fs.storage.long_tail import LongTail
 from fs.storage.object_metadata import foreign_metadata, is_symlink, parse_metadata
+from fs.storage.trash import TRASH
 
 
 class DirectoryStore:
@@ -202,7 +203,7 @@ class DirectoryStore:
             if etag and is_growing and key == source:
                 apply_changes(fd, info.meta, meta)  # `chmod -R` includes Slurm's output
                 return etag
-            is_renamed = key != source and not key.startswith(SPARE) and not key.endswith("/")
+            is_renamed = key != source and not (key.startswith((SPARE, TRASH)) or key.endswith("/"))
             is_changed = etag and etag != info.etag and is_plain(etag) and is_plain(info.etag)
             if etag and is_changed and is_renamed and not is_symlink(info.meta):
                 # another program's file moves as it is now; the old ETag makes the mount follow it
@@ -210,7 +211,8 @@ class DirectoryStore:
                     self._write_copy(fd, info, key, info.meta, expect, info.etag)
                 return etag
             _expect(info.etag, etag)
-            meta = {**foreign_metadata(info.meta), **meta}
+            is_unchanged = key.startswith(TRASH) or source.startswith(TRASH)
+            meta = info.meta if is_unchanged else {**foreign_metadata(info.meta), **meta}
             if source.endswith("/") and key.endswith("/"):
                 return self._directories.put(key, meta, expect, (fd, source))
             if key.endswith("/") or is_symlink(meta) or is_symlink(info.meta):

@@ -38,9 +38,10 @@ from fs.storage.object_metadata import (
     name_of_part,
     readers_of,
 )
+from fs.storage.trash import COPY_KEY, TRASH
 
 PATH_MAX_BYTES = 4095
-HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PIECE_TABLES, PROBES
+HIDDEN_OBJECTS = OWNER_KEY, SPARE, MANIFESTS, PIECE_TABLES, PROBES, TRASH
 # not the spare copies, which are only as open as the directories of their originals
 _SHARED_FOLDERS = (
     *(b"manifests/" + name for name in (b"intents", b"series", b"unfinished")),
@@ -146,7 +147,7 @@ class Tree:
     def make_hidden(self, path: bytes, key: str) -> None:
         """Creates a directory of the hidden folder."""
         os.mkdir(path, 0o700)
-        if not is_real_root():
+        if not (is_real_root() or key.startswith(TRASH)):
             with descriptor(path, os.O_DIRECTORY) as fd:
                 self._open_like_root(fd)
 
@@ -247,7 +248,7 @@ def is_hidden(key: str) -> bool:
 
 def is_record(key: str) -> bool:
     """Returns whether a key is hidden, and no copy of a user's file."""
-    return is_hidden(key) and not key.startswith(SPARE)
+    return is_hidden(key) and not (key.startswith(SPARE) or COPY_KEY.fullmatch(key))
 
 
 @contextlib.contextmanager

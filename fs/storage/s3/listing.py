@@ -100,6 +100,12 @@ class S3Listing:
         ]
         if not answer.get("IsTruncated"):
             return Page(objects, prefixes, None)
+        last_key = "".join(found.get("Key", "") for found in answer.get("Contents", ())[-1:])
+        after_hidden = f"{AFTER}{HIDDEN}/{LAST_CHARACTER}"
+        if not prefix and token != after_hidden and last_key.startswith(f"{self._start}{HIDDEN}/"):
+            # The trash can have millions of objects, and this listing shows none of them.
+            rest = self.page(prefix, deep=deep, token=after_hidden)
+            return Page(objects + rest.objects, prefixes + rest.prefixes, rest.next_token)
         following = answer.get("NextContinuationToken")
         if answer.get(CLEANED) or "\ufffd" in (following or ""):
             # the token of Ceph and SeaweedFS is the last key, whose characters XML could not contain

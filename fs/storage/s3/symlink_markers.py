@@ -36,6 +36,8 @@ class SymlinkMarkers:
 
     def add(self, key: str) -> None:
         """Creates the marker of a symlink."""
+        if key.startswith(HIDDEN + "/"):
+            return  # a copy in the trash, which no listing of a mount shows
         name = _name(key)
         self._client.call("put_object", FOLDER + name, Body=b"", **self._extra)
         with self._lock:

@@ -104,7 +104,7 @@ class ListRow(NamedTuple):
     "-v", "--verbose", is_flag=True, help="Also show copies, state, version and backing file."
 )
 @click.option(
-    "--store", "in_store", is_flag=True, help="List the checkpoints that only the store has."
+    "--store", "in_store", is_flag=True, help="List deleted files that the store still has."
 )
 @json_option
 def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
@@ -124,8 +124,9 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
     REPLICAS: number of other nodes that have all files. STORE: yes (all files are in the store), waiting,
     uploading, held (a rule delays the upload), skipped (a rule excludes them) or no (the mount has no store).
 
-    --store lists checkpoints at or below PATH that were deleted here and that a rule retains in the store.
-    `ckptfs restore` restores them. COMPLETE: no if the names of their files show an unfinished save.
+    --store lists what was deleted at or below PATH and can be restored with `ckptfs restore`: your files in the trash,
+    and the checkpoints that a rule retains. DELETED: how long ago; - for a checkpoint that is still under its keys.
+    COMPLETE: no if the names of its files show an unfinished save.
 
     Example: ckptfs ls /fsx/me/run
     """
@@ -174,21 +175,29 @@ def _is_too_large(row: ListRow) -> bool:
 
 def _list_retained(path: str, *, as_json: bool) -> None:
     answer = ask_about(path, RetainedRequest())
-    found = sorted(answer.retained, key=lambda each: _natural_sort_key(each.keys[0]))
+    found = sorted(
+        (*answer.deleted, *answer.retained),
+        key=lambda each: (_natural_sort_key(each.keys[0]), each.deleted_ns),
+    )
+    others = set(map(id, answer.deleted))
     if as_json:
-        print_json({"path": path, "retained": found})
+        retained = [each for each in found if id(each) not in others]
+        deleted = [each for each in found if id(each) in others]
+        print_json({"path": path, "retained": retained, "deleted": deleted})
         return
     rows = (
         [
             size_text(each.size_bytes),
             _short_age(each.at_ns),
-            "no" if each.problem else "yes",
+            _short_age(each.deleted_ns) if each.deleted_ns else "-",
+            "-" if id(each) in others else "no" if each.problem else "yes",
             str(each.files),
             ", ".join(each.keys),
         ]
         for each in found
     )
-    print_table(("size", "age", "complete", "files", "name"), rows, right=(0, 1), heading="name")
+    columns = "size", "age", "deleted", "complete", "files", "name"
+    print_table(columns, rows, right=(0, 1, 2), heading="name")
 
 
 def _short_age(since_ns: int) -> str:

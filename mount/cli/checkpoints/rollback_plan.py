@@ -136,7 +136,7 @@ class RollbackPlanner:
             return saves
         view = MountView(self._run, directory or ".", after_recovery=False)
         answer = ask_worker(self._run, RetainedRequest(os.fsencode(directory)))
-        for report in answer.retained:
+        for report in (one for one in answer.retained if not one.deleted_ns):  # not the trash
             key = report.keys[0]
             # a name that is only a number needs a sign that it is a checkpoint
             group = view.group_of(key) or view.group_of(f"{key}/.metadata")

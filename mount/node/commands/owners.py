@@ -63,9 +63,14 @@ def _owner_of(stored: StoredObject) -> int:
     return 0 if stored.version == PROVISIONAL else stored.uid
 
 
+def is_reachable(index: Index, key: str) -> bool:
+    """Returns whether the caller may enter the directories above a key, as far as they exist."""
+    return caller.get().is_manager or _last_directory(index, key) is not None
+
+
 def require_reachable(index: Index, key: str) -> None:
-    """Raises Denied unless the caller may enter the directories above a key, as far as they exist."""
-    if not caller.get().is_manager and _last_directory(index, key) is None:
+    """Raises Denied unless `is_reachable`."""
+    if not is_reachable(index, key):
         raise Denied("permission denied: no search permission on a directory of this path")
 
 

@@ -1,7 +1,4 @@
-"""The publisher's answers about checkpoints that only the object store has.
-
-Invariant: a deleted checkpoint is restored only if a rule retains it. Others may be about to leave the store.
-"""
+"""The publisher's answers about files that only the object store has. mount.node.elected.trash has the invariants."""
 
 import contextlib
 import os
@@ -10,30 +7,47 @@ import secrets
 import stat
 from functools import partial
 
+from msgspec.structs import replace
+
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError, FsError
 from fs.metadata.bucket_catalog import BucketCatalog
-from fs.metadata.bucket_entries import DIRECTORY_MODE
+from fs.metadata.bucket_entries import DIRECTORY_MODE, path_of_key
+from fs.metadata.object_table import UNKNOWN_MTIME_NS
 from fs.posix.names import ASIDE_PLACE
 from fs.posix.vfs import Vfs
+from fs.storage.base import HIDDEN
+from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import name_of_part
+from fs.storage.trash import TrashEntry
 from fs.threads import in_slices
 from fs.types import PROVISIONAL, RENAME_NOREPLACE, ROOT_INO, Attr, Change, Op
 from mount.node.commands.job import Job
-from mount.node.commands.owners import has_own_objects, require_own_objects, require_reachable
+from mount.node.commands.owners import (
+    has_own_objects,
+    is_reachable,
+    require_own,
+    require_own_objects,
+    require_reachable,
+    require_writable_place,
+)
 from mount.node.commands.paths import key_of, walk
+from mount.node.elected.trash import UserTrash, is_below
 from mount.node.node import Node
 from mount.protocol.answers import Answer, RestoreAnswer, RetainedAnswer, RetainedReport
 from mount.protocol.errors import Denied, NoSuchFile
 from mount.protocol.permissions import caller
 from mount.protocol.requests import FollowRequest, RestoreRequest, RetainedRequest
+from replicator.writeback.others.arrivals import NOBODY
 from replicator.writeback.others.bucket_watch import BucketWatch
+from replicator.writeback.planning.retained_folders import folder_owner
+from replicator.writeback.planning.trash_contents import deletions_in
 
 ASIDE_MODE = 0o755
 
 
 async def list_retained(node: Node, request: RetainedRequest, job: Job) -> RetainedAnswer:
-    """Returns the retained checkpoints at or below a path. Users see only their own."""
+    """Returns the retained checkpoints and the trash at or below a path. Users see only their own."""
     key, index, differences = (
         key_of(request.path),
         node.vfs.index,
@@ -42,14 +56,25 @@ async def list_retained(node: Node, request: RetainedRequest, job: Job) -> Retai
     require_reachable(index, key)
     await differences.update()
     found = await differences.retention.checkpoints(key, partial(has_own_objects, index))
-    return RetainedAnswer([RetainedReport(*each) for each in found])
+    checkpoints, others = await UserTrash(node, key).reports()
+    return RetainedAnswer([*(RetainedReport(*each) for each in found), *checkpoints], others)
 
 
 async def restore(node: Node, request: RestoreRequest, job: Job) -> RestoreAnswer:
     """Restores a deleted path, or its missing files, and the missing directories above it."""
     publishing = None if node.cluster is None else node.cluster.publishing
+    key, to = key_of(request.path), key_of(request.to)
+    require_reachable(node.vfs.index, key)
+    if not all(path_of_key(path) and HIDDEN not in path.split("/") for path in (key, to) if path):
+        raise CkptfsError("it is no path that a file can have")
+    deleted = UserTrash(node, key)
+    if request.erases:
+        if not (erased := await deleted.erase()):
+            raise CkptfsError("the trash has none of your files there")
+        return _answer(erased)
+    await deleted.settle()
     async with contextlib.nullcontext() if publishing is None else publishing.restoring:
-        return await _restore(node, key_of(request.path), imports=request.imports)
+        return await _restore(node, deleted, key, to, imports=request.imports)
 
 
 async def follow(node: Node, request: FollowRequest, job: Job) -> Answer:
@@ -73,7 +98,8 @@ async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
         keys = [one async for one in in_slices(keys) if arrivals.is_missed(one)]
     # The watch may have been faster than the command.
     shown = [one async for one in in_slices(list(arrivals.added)) if f"{one}/".startswith(below)]
-    keys, shown = await _reachable(node, keys), await _reachable(node, shown)
+    keys = [one async for one in in_slices(keys) if is_reachable(node.vfs.index, one)]
+    shown = [one async for one in in_slices(shown) if is_reachable(node.vfs.index, one)]
     exists = not key or node.core.paths.find(key) is not None
     if key and not keys and not (shown and exists):
         raise CkptfsError("exists already" if exists else "neither the mount nor the store has it")
@@ -87,43 +113,129 @@ async def _import(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
     return RestoreAnswer(len(sizes), sum(sizes))
 
 
-async def _reachable(node: Node, keys: list[str]) -> list[str]:
-    """Leaves out the keys in directories that the caller may not enter."""
-    reachable = []
-    async for key in in_slices(keys):
-        with contextlib.suppress(Denied):
-            require_reachable(node.vfs.index, key)
-            reachable.append(key)
-    return reachable
+def _answer(entries: list[TrashEntry], *, skipped: int = 0, earlier: int = 0) -> RestoreAnswer:
+    files = [entry for entry in entries if not entry.is_directory]
+    return RestoreAnswer(len(files), sum(file.size for file in files), skipped, earlier)
 
 
-async def _restore(node: Node, key: str, *, imports: bool) -> RestoreAnswer:
-    uploads = node.require_uploads()
-    transfer, differences = uploads.transfer, uploads.differences
-    require_reachable(node.vfs.index, key)
-    await differences.update()
-    has_path = transfer.paths.find(key) is not None
-    found = in_slices(transfer.objects.at_or_below(key) if key else ())
-    objects = [each async for each in found if transfer.paths.find(each.key) is None]
-    if not objects:
-        return await _import(node, key, imports=imports)
+async def _restore(
+    node: Node, deleted: UserTrash, path: str, to: str, *, imports: bool
+) -> RestoreAnswer:
+    """Restores the latest deletion at or below *path*, or copies it to the path *to*."""
+    entries = await deleted.entries()
+    # `restore run` must not bring back the checkpoints that its job has rotated.
+    named = [
+        one for one in entries if not deleted.is_rotated(one) or is_below(path, one.checkpoint)
+    ]
+
+    def is_missing(entry: TrashEntry) -> bool:
+        return bool(to) or not deleted.has_returned(entry)
+
+    deletions = [some for some in deletions_in(named or entries) if any(map(is_missing, some))]
+    own = [some for some in deletions if any(map(deleted.is_own, some))]
+    if not path or not deletions:  # the top of the mount has the deletions of all runs
+        return await _import(node, path, imports=imports)
+    chosen = (own or deletions)[0]
+    keys = {one: to + one.key.removeprefix(path) if to else one.key for one in chosen}
+    free = await _free_keys(node, deleted, keys)
+    skipped = sum(
+        not (one.is_directory or one in free or deleted.has_returned(one, key))
+        for one, key in keys.items()
+    )
+    if skipped and all(one.is_directory for one in free):
+        raise CkptfsError("newer files have its names; restore it beside them with --to")
+    deleted.trash.restoring.update(chosen)
+    try:
+        if not to:
+            await _restore_in_place(node, path, [one for one in free if not one.record_key])
+        await _restore_copies(node, deleted, {k: v for k, v in free.items() if to or k.record_key})
+        returned = [
+            one
+            for one in chosen
+            if not (to or one.record_key) or deleted.has_returned(one, keys[one])
+        ]
+        if not to:
+            done = (one for one in returned if one.record_key)
+            await deleted.trash.release([one for one in done if not (skipped and one.is_directory)])
+    finally:
+        deleted.trash.restoring.difference_update(chosen)
+    earlier = sum(not one.is_directory for some in own[1:] for one in some)
+    return _answer([one for one in returned if one in free], skipped=skipped, earlier=earlier)
+
+
+async def _free_keys(
+    node: Node, deleted: UserTrash, keys: dict[TrashEntry, str]
+) -> dict[TrashEntry, str]:
+    """Returns the entries that can return. Raises Denied unless they are the caller's, who could create them."""
+    free, taken, objects = {}, set[str](), node.core.objects
+    async for entry, key in in_slices(keys.items()):
+        has_row = key != entry.copy and not entry.is_directory and objects.get(key) is not None
+        if await deleted.look_up(key) is None and not has_row:
+            free[entry] = key
+        elif not deleted.has_returned(entry, key):
+            taken.add(entry.checkpoint)  # old shards must not join a step_10/ that was saved again
+    free = {
+        one: key for one, key in free.items() if not one.checkpoint or one.checkpoint not in taken
+    }
+    own = {entry async for entry in in_slices(free) if deleted.is_own(entry)}
+    above = {key async for entry in in_slices(own) for key in prefixes_above(entry.key)}
+    async for entry, key in in_slices(free.items()):
+        if entry not in own and entry.key not in above:
+            require_own(NOBODY)
+        if folder_owner(key) != entry.uid:  # else ckptfs has moved it there
+            require_writable_place(node.vfs.index, key)
+    return free
+
+
+async def _restore_in_place(node: Node, path: str, entries: list[TrashEntry]) -> None:
+    """Gives their names back to objects that are still under their keys."""
+    uploads, paths = node.require_uploads(), node.core.paths
+    objects = list(filter(None, (node.core.objects.get(entry.key) for entry in entries)))
     require_own_objects(node.vfs.index, objects)
-    if differences.count(key):
-        raise CkptfsError("it is being changed in the store; try again")
     checked = await uploads.object_check.check(objects)
     if checked.missing or checked.unknown:
         error = next(iter(checked.unknown.values()), "it was deleted or replaced there")
         raise CkptfsError(f"the store does not have all of it: {error}")
-    require_own_objects(node.vfs.index, objects)  # the directories may have changed
-    directory, name = posixpath.split(key)
-    parent = await _restore_directory(node, directory)
-    is_displaced = differences.retention.taken_directory(objects[0]) is not None
-    if is_displaced or (transfer.paths.find(key) is not None) != has_path:
-        raise CkptfsError("its directory was changed in the meantime; try again")
-    require_reachable(node.vfs.index, key)
-    await _restore_names(node, parent.ino, name_of_part(name))
-    files = [found for found in objects if not found.key.endswith("/")]
-    return RestoreAnswer(len(files), sum(each.size for each in files))
+    restored: list[str] = []
+    for row in sorted(objects):
+        if restored and is_below(row.key, restored[-1]):
+            continue
+        steps = (step.rstrip("/") for step in (*prefixes_above(row.key), row.key))
+        top = next((one for one in steps if is_below(one, path) and not paths.find(one)), "")
+        directory, name = posixpath.split(top)
+        parent = await _restore_directory(node, directory)
+        await uploads.differences.update()
+        is_displaced = uploads.differences.retention.taken_directory(row) is not None
+        if not top or is_displaced or uploads.differences.count(top):
+            raise CkptfsError("it is being changed in the store; try again")
+        require_own_objects(node.vfs.index, node.core.objects.at_or_below(top))
+        await _restore_names(node, parent.ino, name_of_part(name))
+        restored.append(top)
+
+
+async def _restore_copies(node: Node, deleted: UserTrash, keys: dict[TrashEntry, str]) -> None:
+    """Copies entries to some keys in the store, and shows them in the mount with the directories above them."""
+    infos = await deleted.require_copies(list(keys))
+    directories = {key for entry, key in keys.items() if entry.is_directory}
+    async for entry, key in in_slices(list(keys.items())):
+        for above in prefixes_above(key) if key == entry.key else ():
+            if above not in directories and node.core.paths.find(above) is None:
+                directories.add(above)
+                # A directory that was renamed has left no entry, and may have been private.
+                private = replace(entry, key=above, copy="", mode=stat.S_IFDIR | stat.S_IRWXU)
+                keys[deleted.former_directory(above, entry) or private] = above
+    infos |= await deleted.require_copies([one for one in keys if one.is_directory and one.copy])
+    for entry, key in sorted(keys.items(), key=lambda item: item[1]):
+        if entry.is_directory and (node.core.objects.has_below(key) or await deleted.look_up(key)):
+            await _restore_directory(node, key[:-1])  # other objects lie in it
+            del keys[entry]
+    await deleted.copy_back(keys, infos)
+    async for entry, key in in_slices(keys.items()):
+        attr = await deleted.look_up(key)
+        if attr and entry.is_directory and entry.mtime_ns not in (UNKNOWN_MTIME_NS, attr.mtime_ns):
+            await node.vfs.setattr(
+                attr.ino, Change(mtime_ns=entry.mtime_ns), Op(attr.uid, attr.gid)
+            )
 
 
 async def _restore_names(node: Node, parent: int, name: bytes) -> None:

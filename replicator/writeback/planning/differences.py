@@ -281,6 +281,7 @@ class Differences:
             (ino, now_ns, moved),
         )
         self._noted.add(ino)
+        self.retention.deleted.note_change()
         self._enqueue(ino, moved=moved)
 
     def _enqueue(self, ino: int, *, moved: bool = False) -> None:
@@ -332,6 +333,8 @@ class Differences:
             self.update_slice(SLICE_S)
             if not self.is_current:
                 await let_others_run()
+            else:
+                self._queue.update(dict.fromkeys(found.ino for found in self.retention.orphans()))
 
     def update_slice(self, seconds: float) -> None:
         """Examines changes for up to *seconds*."""
@@ -400,6 +403,8 @@ class Differences:
             self._report(ino, attr, keys, stored)
         for key in {*keys, *stored, *self._keys_of.get(ino, ())}:
             now = attr if key in keys else self._find(key)
+            if now is None and not keys:
+                self.retention.note_removal(key)
             if now is None and (attr is None or not attr.nlink):
                 self._note_removal(key, since_ns if key in stored else time.time_ns())
             old = stored.get(key) or self._objects.get(key)
@@ -476,6 +481,7 @@ class Differences:
         self, key: str, old: StoredObject | None, attr: Attr | None, since_ns: int, forced: bool
     ) -> bool:
         """Records or removes the difference of a key. Returns whether there is one."""
+        self.retention.deleted.note(key, old, attr)
         if attr is not None and old is None and stat.S_ISREG(attr.mode) and not attr.version:
             attr = None  # its first version is not complete yet
         is_new = attr is not None and (old is None or old.ino != attr.ino)
@@ -602,6 +608,7 @@ class Differences:
         self._count(found, 1)
         name, new = found.checkpoint, found.new
         if new is not None and (found.old is None or found.old.ino != new.attr.ino):
+            self.retention.deleted.note_name(found.key, is_removed=False)
             # they may be displaced now
             for ino in self._objects.inodes_of_others(found.key.rstrip("/"), new.attr.uid):
                 self._queue[ino] = None

@@ -1,40 +1,22 @@
 """Plans how the objects of deleted files leave a path that another user has taken.
 
 Invariants:
-- A retained checkpoint is copied as a whole to a private directory of its owner before any of its objects changes.
 - Nothing of a new directory is uploaded while the store has another user's deleted files below its path. A new mount
   would show them there.
 - Other uploads do not wait.
 """
 
-import stat
-from collections import defaultdict
 from collections.abc import Mapping
-from typing import NamedTuple
 
-from fs.checkpoints.aside import original_key
 from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import paths_above
 from fs.policy.series import UploadAction, UploadDecision
 from replicator.writeback.planning.differences import Difference, Differences
 from replicator.writeback.planning.plan import PathSet
-from replicator.writeback.planning.retained_folders import folder_for, folder_of
 
-PRIVATE_MODE = stat.S_IFDIR | 0o700
 _DISPLACING = UploadDecision(
     UploadAction.HOLD, "deleted files of another user leave this path in the store first"
 )
-
-
-class Relocation(NamedTuple):
-    """One user's part of a retained checkpoint, which is copied below *folder*.
-
-    *directories*: their attributes by new key, outer ones first.
-    """
-
-    folder: str
-    directories: dict[str, StoredObject]
-    files: list[StoredObject]
 
 
 class Displacement:
@@ -48,16 +30,7 @@ class Displacement:
             for key, taken in differences.displaced.items()
             if (change := differences.at(key)) is not None and change.old is not None
         ]
-        retained: defaultdict[tuple[str, str], list[StoredObject]] = defaultdict(list)
-        for change, old, _ in self._displaced:
-            if (group := differences.retention.retained_as(old)) is not None:
-                retained[change.unit, group.name].append(old)
-        self._to_copy = [
-            (unit, found)
-            for (unit, _), found in retained.items()
-            if not all(each.key.endswith("/") or self._has_copy(each) for each in found)
-        ]
-        self._staying = {each.key for _, found in self._to_copy for each in found}
+        self._staying: set[str] = set()
         if differences.retention.promises.problem:  # an earlier rule may retain any of them
             self._staying = {old.key for _, old, _ in self._displaced}
         blocked = [
@@ -69,14 +42,6 @@ class Displacement:
         self._checkpoints = {change.checkpoint for change, _ in blocked} - {""}
         self._above = {path + "/" for key in self._staying for path in paths_above(key)}
 
-    def _has_copy(self, found: StoredObject) -> bool:
-        return any(
-            folder_of(each.key)
-            and (original_key(each.key), each.version) == (found.key, found.version)
-            and not self._objects.is_unsure(each.key)
-            for each in self._objects.of(found.ino)
-        )
-
     def must_wait(self, change: Difference) -> bool:
         """Returns whether a difference has to wait for the displaced objects."""
         return (
@@ -84,28 +49,6 @@ class Displacement:
             or change.checkpoint in self._checkpoints
             or (change.new is None and change.key in self._above)
         )
-
-    def relocations(self, unit: str) -> list[Relocation]:
-        """Returns the retained checkpoints of a unit that are still to be copied."""
-        return [
-            self._relocation([each for each in found if each.uid == uid])
-            for own_unit, found in self._to_copy
-            if own_unit == unit
-            for uid in sorted({each.uid for each in found if not each.key.endswith("/")})
-        ]
-
-    def _relocation(self, found: list[StoredObject]) -> Relocation:
-        files = [each for each in found if not each.key.endswith("/")]
-        newest = max(files, key=lambda each: each.at_ns)
-        folder = folder_for(newest.at_ns, newest.uid)  # the same for each attempt
-        private = newest._replace(mode=PRIVATE_MODE)
-        directories = {folder: private}
-        paths = {path for each in found for path in paths_above(each.key) if path != each.key}
-        for path in sorted(paths - {""}):
-            model = self._objects.get(path + "/")
-            is_own = model is not None and model.uid == newest.uid and stat.S_ISDIR(model.mode)
-            directories[f"{folder}{path}/"] = model if model and is_own else private
-        return Relocation(folder, directories, files)
 
     def deletions(self, unit: str) -> dict[str, Difference]:
         """Returns the objects of a unit that can leave another user's directory now, and the pointers to them."""

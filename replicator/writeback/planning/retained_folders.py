@@ -1,19 +1,13 @@
-"""Names of the private directories to which retained checkpoints move if another user takes their path. Pure.
+"""Names of the private directories to which release 0.9.0 has moved retained checkpoints. Pure.
 
 .ckptfs-aside/2026-01-31T12.00.00.123456Z-retained-<uid>/<the path that the checkpoint had>
 """
 
 import re
 
-from fs.checkpoints.aside import folder_name
 from fs.checkpoints.names import ASIDE
 
 _FOLDER = re.compile(rf"{re.escape(ASIDE)}/[^/]+-retained-([0-9]+)/")
-
-
-def folder_for(uploaded_ns: int, uid: int) -> str:
-    """Returns the key of the directory for a user's checkpoint."""
-    return folder_name(uploaded_ns, f"retained-{uid}")
 
 
 def folder_of(key: str) -> str:

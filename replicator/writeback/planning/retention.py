@@ -5,11 +5,13 @@ Invariants:
   replicator.writeback.planning.promises), the keeper's records and the time. So it is the same on all nodes of a
   cluster.
 - A checkpoint stays or is deleted as a whole.
+- A rule keeps a checkpoint under its keys only beside a later one of its series, so that no job resumes from it on a
+  new mount. Otherwise it moves to the trash (replicator.writeback.transfer.trash), and the rule keeps it there.
 - If a checkpoint is saved again under the same path, nothing of the earlier one stays. A checkpoint that was renamed
   was not deleted. Equal numbers alone (resnet_step_5.pt, vit_step_5.pt) do not show that it was saved again.
 - A directory's object stays while objects lie below it, unless a new mount would show the directory alike without it.
-- The saves of one user never end the retention of another user's checkpoint. If they take its path, it is displaced
-  (replicator.writeback.planning.displacement).
+- The saves of one user never end the retention of another user's checkpoint. If they take its path, it moves to the
+  trash as well (replicator.writeback.planning.displacement).
 """
 
 import itertools
@@ -35,6 +37,7 @@ from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import name_of_part
 from fs.types import ROOT_INO
 from replicator.saves.book import SeriesBook
+from replicator.writeback.planning.deleted_files import DeletedFiles
 from replicator.writeback.planning.promises import Promises
 from replicator.writeback.planning.retained_folders import folder_of
 
@@ -95,7 +98,8 @@ class Retention:
         self._grouping = book.grouping
         self.promises = Promises(book.grouping)
         self._changes = changes
-        self.arriving: set[str] = set()  # directories to which checkpoints are being copied
+        self._shortened: set[str] = set()  # directories that have lost a file of a checkpoint
+        self.deleted = DeletedFiles(index, objects, paths, book)
         self.being_read: set[str] = set()  # spare keys that stay for an open file
         self._cache: dict[str, tuple[float, _StoredCheckpoints]] = {}  # by directory
         self._position = ""  # of the review
@@ -120,13 +124,13 @@ class Retention:
             return self._stays_aside(found, folder)
         if self.taken_directory(found) is not None or self._is_path_taken(found.key):
             return False
-        group = self._group_of(found)
+        group = self.group_of(found)
         if group is None:  # an index must not stay while the files that it names are replaced
             may_stay = not found.names and self._book.spares(found.key, version)
             return may_stay and not self._paths.keys(found.ino)
         if self._is_saved_again(group) or self._is_moved(found, group):
             return False
-        if self._has_rule(found, group):
+        if self._has_rule(found, group) and self._is_superseded(found, group):
             return True
         return self._book.spares(found.key, version) and not self._is_former_link(found)
 
@@ -138,11 +142,36 @@ class Retention:
         needed = {file.key for file in series.record.files()}
         return found.key not in needed and not needed.isdisjoint(keys)
 
-    def retained_as(self, found: StoredObject) -> Group | None:
-        """Returns the checkpoint of an object if a rule retains it, whatever has its path now."""
-        group = self._group_of(found)
-        is_retained = group and not self._is_moved(found, group) and self._has_rule(found, group)
-        return group if is_retained else None
+    def is_retained(self, found: StoredObject) -> bool:
+        """Returns whether a rule retains an object, whatever has its path now."""
+        group = self.group_of(found)
+        return bool(group and not self._is_moved(found, group) and self._has_rule(found, group))
+
+    def _is_superseded(self, found: StoredObject, group: Group) -> bool:
+        """Returns whether a new mount would show a later checkpoint beside a deleted one."""
+        if self.deleted.is_rotated(found, group):
+            return True
+        # The job deletes its only checkpoint before it saves the next. The keeper has that one meanwhile.
+        series = self._book.named(group.series)
+        safe = series and series.record.store.safe
+        newest = self._book.group_of(safe.files[0].key) if safe and safe.files else None
+        is_later = newest is not None and newest.numbers > group.numbers
+        return is_later and not self.deleted.has_lost_run(found, group)
+
+    def note_removal(self, key: str) -> None:
+        """Notes that a file has lost its name."""
+        self.deleted.note_name(key, is_removed=True)
+        if self.promises.may_exist and (group := self._grouping.place(key)[1] or self._guess(key)):
+            self._shortened.add(directory_of(group.entry))
+
+    def orphans(self) -> Iterator[StoredObject]:
+        """Yields the objects of the retained checkpoints that have lost their last successor."""
+        while self._shortened:
+            for first in self._objects.first_files(self._shortened.pop()):
+                if self._changes.is_pending(first.key) or self._paths.find(first.key):
+                    continue
+                if (group := self.group_of(first)) and not self.keeps(first):
+                    yield from self._objects.at_or_below(group.entry)
 
     def _has_rule(self, found: StoredObject, group: Group) -> bool:
         """Returns whether the rule of an object retains it, or an earlier rule has."""
@@ -162,8 +191,6 @@ class Retention:
         """Returns whether an object has the owner and mode of a directory in which other objects lie."""
         if not found.key.endswith("/"):
             return False
-        if folder_of(found.key) in self.arriving:
-            return True
         # without its object, a directory inherits from the one above it
         root = self._index.attr(ROOT_INO)
         rows = (found, *filter(None, map(self._objects.get, prefixes_above(found.key))))
@@ -203,10 +230,8 @@ class Retention:
         return self._index.node_ids.ino(node) == self._index.node_ids.ino(other)
 
     def _stays_aside(self, found: StoredObject, folder: str) -> bool:
-        """Returns whether the copy of a displaced object stays. No newer save follows it; a duration starts again."""
-        group, top = self._group_of(found), self._objects.get(folder)
-        if folder in self.arriving:
-            return True
+        """Returns whether an object stays that release 0.9.0 has moved out of another user's way."""
+        group, top = self.group_of(found), self._objects.get(folder)
         if self._is_moved(found, group) if group else found.key.endswith("/"):
             return False
         retain = self._grouping.place(found.key)[0].retain
@@ -320,6 +345,14 @@ class Retention:
             return False  # it has no files
         if retain.mode is RetainMode.DURATION:
             return time.time_ns() < own.at_ns + retain.for_ns
+        if retain.mode is RetainMode.NTH:
+            saves = sorted(
+                (min(one.saved_ns for one in by_owner.values()), name)
+                for name, by_owner in stored.items()
+                if any(one.series == own.series for one in by_owner.values())
+            )
+            names = [name for _, name in saves]
+            return self.promises.is_milestone(own.series, group.name, names, retain.nth)
         newer = (
             name
             for name, by_owner in stored.items()
@@ -420,7 +453,7 @@ class Retention:
         while True:
             position, deleted = self._objects.deleted_page(position, PAGE_OBJECTS)
             for each in deleted:
-                group = self._group_of(each)
+                group = self.group_of(each)
                 is_below = not prefix or f"{each.key}/".startswith(f"{prefix}/")
                 if group is not None and is_below and not self._changes.is_pending(each.key):
                     found.setdefault(group.name, []).append(each)
@@ -430,7 +463,8 @@ class Retention:
         checkpoints = (self._describe(objects) for objects in found.values() if is_shown(objects))
         return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
 
-    def _group_of(self, found: StoredObject) -> Group | None:
+    def group_of(self, found: StoredObject) -> Group | None:
+        """Returns the checkpoint of an object, also under a name that only `retain` takes for one."""
         if not (folder := folder_of(found.key)):
             return self._place(found.key)[1] or self._promised(found)
         key = original_key(found.key)
@@ -438,7 +472,7 @@ class Retention:
         return group and group._replace(name=folder + group.name, entry=folder + group.entry)
 
     def _describe(self, objects: list[StoredObject]) -> RetainedCheckpoint:
-        keys = {group.entry for group in map(self._group_of, objects) if group is not None}
+        keys = {group.entry for group in map(self.group_of, objects) if group is not None}
         files = [each for each in objects if not each.key.endswith("/")]
         return RetainedCheckpoint(
             sorted(keys),

@@ -201,9 +201,13 @@ class Switch:
         return f"{parent_of(key)}{STAGING}{series_id(self._id + key + purpose)[:16]}/"
 
     def is_obsolete(self, row: StoredObject) -> bool:
-        """Returns whether an object has neither a file under its key, nor a rule that retains it."""
+        """Returns whether an object can be discarded with its directory."""
+        return self._is_unwanted(row) and not self.writer.trash.wants(row)
+
+    def _is_unwanted(self, row: StoredObject) -> bool:
+        """Returns whether an object has neither a file under its key, nor a rule that retains it there."""
         retention = self.differences.retention
-        may_be_retained = retention.promises.problem or retention.retained_as(row)
+        may_be_retained = retention.promises.problem or retention.is_retained(row)
         return not may_be_retained and self.transfer.paths.find(row.key) is None
 
     def is_staying(self, key: str) -> bool:
@@ -537,14 +541,19 @@ class Switch:
         for series, rows in self._replaced.items():
             async for row in in_slices(rows):
                 is_free = row.key not in planned and moved.of(row.key) == row.key
-                if is_free and self.is_obsolete(row) and not self.transfer.paths.keys(row.ino):
+                if is_free and self._is_unwanted(row) and not self.transfer.paths.keys(row.ino):
                     self._leaving.append((series, row))
         if len(planned) + len(self._leaving) > MAX_CHANGES:
             self._leaving = []
+        trash = self.writer.trash
+        wanted = [row async for _, row in in_slices(self._leaving) if trash.wants(row)]
+        copies = {one.key: one.copy for one in await trash.record(wanted)} if wanted else {}
         self._leaving.sort(key=lambda one: (bool(one[1].names), one[1].key), reverse=True)
         return tuple(
             [
-                NameChange(row.key, row.etag, series=series.record.name)
+                NameChange(
+                    row.key, row.etag, spare=copies.get(row.key, ""), series=series.record.name
+                )
                 async for series, row in in_slices(self._leaving)
             ]
         )

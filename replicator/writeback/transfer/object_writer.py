@@ -76,6 +76,7 @@ from replicator.writeback.transfer.reupload import Reupload
 from replicator.writeback.transfer.running_uploads import RunningUploads
 from replicator.writeback.transfer.stages import MAX_STEPS
 from replicator.writeback.transfer.stored_tables import update_table
+from replicator.writeback.transfer.trash import Trash
 
 log = logging.getLogger("ckptfs.upload")
 
@@ -128,6 +129,7 @@ class ObjectWriter:
         self._reuploads: set[Reupload] = set()
         self._rewritten: set[str] = set()  # logs whose next version replaces the object
         self.predecessors = Predecessors(transfer)
+        self.trash = Trash(transfer, differences)
         self.written_objects = 0
         self.written_bytes = 0
 
@@ -562,6 +564,8 @@ class ObjectWriter:
         """Sends a request that changes an object, and records the result. *entry_id*: its multipart upload, if any."""
         transfer = self._transfer
         async with self._locks.setdefault(key, trio.Lock()):
+            if (old := transfer.objects.get(key)) is not None:
+                await self.trash.secure(old, is_replaced=wanted is not None)
             await self.predecessors.before_change(key, wanted)
             while not transfer.may_commit() or await self._uploads.abort_others(key, entry_id):  # noqa: ASYNC110
                 await trio.sleep(PERMISSION_POLL_S)

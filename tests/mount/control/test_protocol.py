@@ -71,7 +71,11 @@ REPLIES = [
         {"status": {"5": ["held", 8]}},
     ),
     (requests.PersistRequest(), answers.PersistAnswer(0), {"counts": {"changes": 0}}),
-    (requests.RestoreRequest(), answers.RestoreAnswer(1, 0), {"counts": {"files": 1, "bytes": 0}}),
+    (
+        requests.RestoreRequest(),
+        answers.RestoreAnswer(1, 0),
+        {"counts": {"files": 1, "bytes": 0, "skipped": 0, "earlier": 0}},
+    ),
     (requests.FsyncRequest(5), answers.FsyncAnswer(True), {"timed_out": True}),
     (requests.BringBackRequest(), answers.BringBackAnswer(), {}),
     (requests.WaitRequest(), answers.Notice(), {"final": False}),

@@ -51,7 +51,7 @@ def check(directory: Path) -> None:
 
 def test_a_retained_checkpoint_is_restored(mount: Mount, disk: Disk) -> None:
     run = mount.path / "runs" / "a"
-    for step in (2, 10):
+    for step in (2, 10, 20):
         save(run / f"step_{step}")
     wait(mount)
     shutil.rmtree(run / "step_2")
@@ -95,6 +95,7 @@ def test_a_checkpoint_of_a_deleted_run_is_restored(mount: Mount) -> None:
 def test_restore_reports_why_it_fails(mount: Mount, disk: Disk) -> None:
     step = mount.path / "runs" / "step_2"
     save(step)
+    save(step.with_name("step_9"))
     refused = mount.cli("restore", str(step), check=False)
     assert refused.returncode == 1 and "exists already" in refused.stderr
     missing = mount.path / "runs" / "none" / "step_3"

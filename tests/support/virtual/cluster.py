@@ -203,6 +203,9 @@ def _replacing(cluster: Cluster) -> Iterator[None]:
         "replicator.writeback.others.object_check.ThreadPoolExecutor": lambda *args: (
             contextlib.nullcontext(SimpleNamespace(map=map))
         ),
+        "fs.storage.intents.ThreadPoolExecutor": lambda *args: contextlib.nullcontext(
+            SimpleNamespace(map=map)
+        ),
         # sockets
         "trio.SocketListener": lambda listener: listener,
         "trio.socket.from_stdlib_socket": lambda listener: listener,

@@ -7,8 +7,9 @@ import pytest
 
 from fs.checkpoints.names import ASIDE
 from fs.errors import FsError
-from fs.storage.base import HIDDEN
+from fs.storage.base import HIDDEN, StoreRefused
 from fs.storage.object_metadata import parse_metadata
+from fs.storage.trash import TRASH
 from fs.types import RENAME_EXCHANGE, ROOT_INO, Change, Op
 from mount.protocol.errors import Denied
 from tests.support.virtual.cluster import run
@@ -26,7 +27,7 @@ def play(story, kind, retain="all"):
 
     async def main(cluster):
         node = await cluster.add()
-        if not kind:
+        if kind.get("cluster") != "":
             await cluster.elected()
             node = await cluster.add()
         await node.chmod("", 0o1777)
@@ -42,6 +43,11 @@ def stored(cluster):
 
 def keys_with(cluster, data):
     return [key for key, (found, _) in stored(cluster).items() if found == data]
+
+
+def copies_in_trash(cluster, data):
+    keys = (each.key for each in cluster.store.list(TRASH + "/", deep=True).objects)
+    return sum(cluster.store.read(key, 1 << 20)[0] == data for key in keys)
 
 
 def exposed(cluster):
@@ -100,13 +106,13 @@ def test_retained_files_return_with_their_directories(kind, way):
         assert not (await node.ask("wait")).timed_out
         if way == "new mount":
             node = await new_mount(cluster)
-        else:
-            with pytest.raises(Denied):
-                await node.ask("restore", "top/run/step_1", BOB.uid)
-            assert await node.stat("top") is None
-            await node.ask("restore", "top/run/step_1", ALICE.uid if way == "restore" else 0)
-            await cluster.sleep(5)
-            assert await retained(node, ALICE) == ["top/run/step_2"]
+            await node.chmod("", 0o1777)
+        with pytest.raises(Denied):
+            await node.ask("restore", "top/run/step_1", BOB.uid)
+        assert await node.stat("top") is None
+        await node.ask("restore", "top/run/step_1", 0 if way == "restore by root" else ALICE.uid)
+        await cluster.sleep(5)
+        assert await retained(node, ALICE) == ["top/run/step_2"]
         assert await node.read("top/run/step_1/w.pt") == SECRET
         assert await access_of(node, "top") == (ALICE.uid, ALICE.gid, 0o700)
         assert await access_of(node, "top/run") == (ALICE.uid, ALICE.gid, 0o755)
@@ -155,7 +161,8 @@ def test_a_renamed_private_directory_hides_what_it_leaves():
         await node.remove("top/step_1", ALICE)
         await node.rename("top", "moved", ALICE)
         await cluster.sleep(5)
-        assert keys_with(cluster, SECRET) == ["moved/step_2/w.pt", "top/step_1/w.pt"]
+        assert keys_with(cluster, SECRET) == ["moved/step_2/w.pt"]
+        assert (await retained(node, ALICE), await retained(node, BOB)) == (["top/step_1"], [])
         assert not seen
 
     play(story, {"cluster": ""})
@@ -231,23 +238,15 @@ def test_retained_files_leave_a_path_of_another_user(kind, taker):
         await TAKERS[taker](node)
         assert not (await node.ask("wait", timeout_s=60)).timed_out
         await cluster.sleep(700)
-        outside = [key for key in stored(cluster) if not key.startswith(ASIDE)]
-        assert outside == sorted(await node.walk())
+        assert list(stored(cluster)) == sorted(await node.walk())
         assert await retained(node, BOB) == []
-        first, second = await retained(node, ALICE)
-        assert keys_with(cluster, SECRET) == [f"{first}/w.pt", f"{second}/w.pt"]
-        assert first.startswith(ASIDE) and first.endswith("/top/run/step_1")
+        assert copies_in_trash(cluster, SECRET) == 2
         with pytest.raises(Denied):
-            await node.ask("restore", first, BOB.uid)
-        await node.ask("restore", first, ALICE.uid)
-        assert await node.listdir(first) == ["empty/", "link", "w.pt"]
-        assert await node.read(f"{first}/link") == b"w.pt"
-        await node.chmod(first, 0o700)
-        await node.rename(first, "mine", ALICE)
-        await cluster.sleep(5)
-        assert keys_with(cluster, SECRET) == [f"{second}/w.pt", "mine/w.pt"]
-        assert [key for key in stored(cluster) if key.startswith(first)] == []
-        assert await (await new_mount(cluster)).read(f"{second}/w.pt") == SECRET
+            await node.ask("restore", "top", BOB.uid, to=b"his")
+        await node.ask("restore", "top", ALICE.uid, to=b"mine")
+        assert await node.listdir("mine/run/step_1") == ["empty/", "link", "w.pt"]
+        assert await node.read("mine/run/step_1/link") == b"w.pt"
+        assert await (await new_mount(cluster)).read("mine/run/step_2/w.pt") == SECRET
         assert not seen
 
     play(story, kind)
@@ -257,6 +256,7 @@ def test_retained_files_leave_a_path_of_another_user(kind, taker):
 def test_a_new_elected_node_finishes_the_move(requests):
     async def story(cluster, node):
         await save_and_delete(cluster, node, "top/step_1/a.pt", "top/step_1/b.pt")
+        assert keys_with(cluster, SECRET), "the keeper spares the last safe checkpoint"
         seen, elected, left = set(), await cluster.elected(), [requests]
 
         def on_request():
@@ -268,8 +268,10 @@ def test_a_new_elected_node_finishes_the_move(requests):
         cluster.on_store_request = on_request
         await node.write("top/step_1/a.pt", OTHER, BOB)
         await cluster.sleep(200)
-        (path,) = await retained(node, ALICE)
-        assert keys_with(cluster, SECRET) == [f"{path}/a.pt", f"{path}/b.pt"]
+        cluster.on_store_request = lambda: None
+        assert not keys_with(cluster, SECRET)
+        await node.ask("restore", "top/step_1", ALICE.uid, to=b"mine")
+        assert [await node.read(path) for path in await node.walk("mine/")] == [SECRET] * 2
         assert (keys_with(cluster, OTHER), seen) == (["top/step_1/a.pt"], set())
 
     play(story, {})
@@ -278,14 +280,15 @@ def test_a_new_elected_node_finishes_the_move(requests):
 def test_a_refused_move_delays_only_the_taken_path():
     async def story(cluster, node):
         await node.makedirs("all", 0o1777)
-        long = "/".join(["d" * 245] * 4)  # too long for a key below ASIDE
-        await node.write(f"all/top/{long}/step_1.pt", SECRET, ALICE)
+        await node.write("all/top/step_1.pt", SECRET, ALICE)
         await cluster.sleep(5)
+        for request in ("copy", "read_into"):  # as for an archived object
+            cluster.store.plan.fail(request, error=StoreRefused("archived"), times=-1)
         await node.remove("all/top", ALICE)
         for path in ("all/top/w.pt", "all/w.pt"):
             await node.write(path, OTHER, BOB)
         await cluster.sleep(20)
-        assert keys_with(cluster, SECRET) == [f"all/top/{long}/step_1.pt"]
+        assert keys_with(cluster, SECRET) == ["all/top/step_1.pt"]
         assert keys_with(cluster, OTHER) == ["all/w.pt"]
         assert "another user" in (await node.ask("unsaved", "all/top/w.pt")).unsaved[0].reason
 
@@ -312,8 +315,8 @@ def test_saves_of_others_end_no_retention(own, other):
         await node.write(f"all/{other}", OTHER, BOB)
         await node.ask("wait")
         await cluster.sleep(700)
-        (key,) = keys_with(cluster, SECRET)
-        assert key.endswith(own) and key.startswith(ASIDE) == ("2" not in other)
+        places = keys_with(cluster, SECRET), copies_in_trash(cluster, SECRET)
+        assert places == (([f"all/{own}"], 0) if "2" in other else ([], 1))
         assert keys_with(cluster, OTHER) == [f"all/{other}"]
         assert len(await retained(node, ALICE)) == 1
 
@@ -340,7 +343,7 @@ def test_a_deleted_file_of_another_user_replaces_nothing(way):
         await cluster.sleep(1)
         cluster.store.plan.clear()
         await cluster.sleep(200)
-        assert keys_with(cluster, SECRET)
+        assert keys_with(cluster, SECRET) or copies_in_trash(cluster, SECRET)
 
     play(story, {"cluster": ""})
 
@@ -350,11 +353,11 @@ def test_a_duration_ends_also_for_a_moved_checkpoint():
         await save_and_delete(cluster, node, "top/step_1/w.pt")
         await node.makedirs("top", op=BOB)
         await cluster.sleep(30)
-        assert [key.partition("/")[0] for key in keys_with(cluster, SECRET)] == [ASIDE]
+        assert (list(stored(cluster)), copies_in_trash(cluster, SECRET)) == (["top/"], 1)
         await cluster.sleep(60)
-        assert list(stored(cluster)) == ["top/"]
+        assert not copies_in_trash(cluster, SECRET)
 
-    play(story, {"cluster": ""}, "60s")
+    play(story, {"cluster": "", "trash_s": 10}, "60s")
 
 
 @pytest.mark.parametrize("change", ["the owner's directory", "chown", "a neighbour"])

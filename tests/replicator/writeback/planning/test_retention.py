@@ -132,16 +132,18 @@ def test_a_checkpoint_saved_again_replaces_the_retained_one(
 ) -> None:
     async def body(node: DurableNode) -> None:
         await save(node, "step_1", parts=4)
+        await save(node, "step_2", parts=1)
         await node.drained()
         await remove(node, "step_1", parts=4)
         await node.drained()
-        assert len(contents(store)) == 5
+        assert len(contents(store)) == 7
         await node.mkdir("step_1")
         await node.drained()
-        assert len(contents(store)) == 5, "nothing has been saved yet"
+        assert len(contents(store)) == 7, "nothing has been saved yet"
         await node.write("step_1/part0", b"again")
         await node.drained()
-        assert contents(store) == {"step_1/": b"", "step_1/part0": b"again"}
+        assert contents(store)["step_1/part0"] == b"again"
+        assert set(contents(store)) == {"step_1/", "step_1/part0", "step_2/", "step_2/part0"}
 
     with_node(tmp_path, store, [Rule("**", retain="all")], body)
 
@@ -153,6 +155,7 @@ def test_a_crash_leaves_no_mixture_with_a_retained_checkpoint(
 
     async def crash(node: DurableNode) -> None:
         await save(node, "step_1", parts=4)
+        await save(node, "step_2", parts=1)
         await node.drained()
         await remove(node, "step_1", parts=4)
         await node.drained()
@@ -163,7 +166,7 @@ def test_a_crash_leaves_no_mixture_with_a_retained_checkpoint(
 
     async def recover(node: DurableNode) -> None:
         await node.drained()
-        assert set(contents(store)) == {"step_1/", "step_1/part0"}
+        assert set(contents(store)) == {"step_1/", "step_1/part0", "step_2/", "step_2/part0"}
 
     with_node(tmp_path, store, rules, crash)
     store.plan.clear()
@@ -237,9 +240,10 @@ def test_only_its_own_successor_replaces_a_retained_file(
 
 def test_unknown_names_stay_without_the_rule(tmp_path: Path, store: MemoryStore) -> None:
     async def without_rule(node: DurableNode) -> None:
+        await save_and_delete(node, "model_300.pt")
         await node.unlink("model_200.pt")
         await save_and_delete(node, "other_1.pt", "notes")
-        assert set(contents(store)) == {"model_100.pt", "model_200.pt", "notes"}
+        assert set(contents(store)) == {"model_100.pt", "model_200.pt", "model_300.pt", "notes"}
 
     rules = [Rule("model_*", retain="all")]
     with_node(
@@ -255,7 +259,8 @@ def test_unknown_directory_stays_if_it_is_removed_slowly(
 
     async def body(node: DurableNode) -> None:
         await node.mkdir("snap1")
-        for name in ("snap1/config", "snap1/w.pt"):
+        await node.mkdir("snap2")
+        for name in ("snap1/config", "snap1/w.pt", "snap2/w.pt"):
             await node.write(name, b"saved")
         await node.drained()
         await node.unlink("snap1/config")
@@ -269,7 +274,13 @@ def test_unknown_directory_stays_if_it_is_removed_slowly(
         await node.unlink("snap1/w.pt")
         await node.rmdir("snap1")
         await node.drained()
-        assert set(contents(store)) == {"snap1/", "snap1/config", "snap1/w.pt"}
+        assert set(contents(store)) == {
+            "snap1/",
+            "snap1/config",
+            "snap1/w.pt",
+            "snap2/",
+            "snap2/w.pt",
+        }
 
     with_node(tmp_path, store, [Rule("**", retain="all")], body)
 

@@ -1,6 +1,7 @@
 """What the store itself shows, without a new mount and its recovery."""
 
 import os
+import re
 
 import pytest
 
@@ -38,7 +39,8 @@ STORIES = {
 
 def stored(cluster):
     objects = cluster.store._objects.items()
-    return {key: one.data for key, one in objects if key[-1] != "/" and "/manifests/" not in key}
+    files = {key: one.data for key, one in objects if key[-1] != "/"}
+    return {key: data for key, data in files.items() if not re.search("/(manifests|trash)/", key)}
 
 
 def of_run(files):

@@ -1,0 +1,302 @@
+"""Lists, restores and erases deleted files for a user: those in the trash, and those that the store still has.
+
+Invariants:
+- A user sees, restores and erases only their own files, in directories that they may enter, or could before.
+- A restore takes one deletion, the latest. It replaces nothing, and adds nothing to a checkpoint that was saved again.
+- An entry leaves the trash only after the mount shows its file.
+"""
+
+import contextlib
+import stat
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from functools import partial
+
+import trio
+
+from fs.checkpoints.completeness import objection
+from fs.errors import CkptfsError
+from fs.metadata.object_table import UNKNOWN_MTIME_NS
+from fs.metadata.paths import directory_of
+from fs.policy.series import UploadAction
+from fs.storage.base import ABSENT, HIDDEN, KeyTaken, ObjectInfo, as_directory
+from fs.storage.nested_stores import prefixes_above
+from fs.storage.object_metadata import PREFIX, name_of_part, rights_as_metadata
+from fs.storage.trash import TrashEntry, copy_object, upload_again
+from fs.threads import for_each, in_slices, run_in_thread
+from fs.types import ROOT_INO, Attr
+from mount.node.commands.owners import is_reachable
+from mount.node.node import Node
+from mount.protocol.answers import RetainedReport
+from mount.protocol.permissions import SEARCH, caller
+from replicator.writeback.others.bucket_watch import BucketWatch
+from replicator.writeback.planning.trash_contents import PAUSE_NS, deletions_in
+from replicator.writeback.transfer.proof import head_or_none
+from replicator.writeback.transfer.stages import ObjectStep, in_stages
+from replicator.writeback.transfer.trash import REQUESTS
+
+POLL_S, KEEPER_S = 0.1, 3.0
+SHOW_ATTEMPTS = 600
+LISTED_NAMES = 20  # more deleted names of one directory share a line
+
+
+def is_below(key: str, path: str) -> bool:
+    return not path or f"{key}/".startswith(f"{path}/")
+
+
+def _stands_for(entry: TrashEntry, attr: Attr | None) -> bool:
+    """Returns whether a file in the mount is that of an entry."""
+    if attr is None or stat.S_IFMT(attr.mode) != (stat.S_IFMT(entry.mode) or stat.S_IFREG):
+        return False
+    has_size = attr.size == entry.size or not stat.S_ISREG(attr.mode)
+    return entry.is_directory or (has_size and entry.mtime_ns in (attr.mtime_ns, UNKNOWN_MTIME_NS))
+
+
+class UserTrash:
+    """The deleted files at or below *path*, for the caller. All methods raise CkptfsError."""
+
+    def __init__(self, node: Node, path: str) -> None:
+        self._node = node
+        self._path = path
+        uploads = node.require_uploads()
+        self._transfer, self._differences = uploads.transfer, uploads.differences
+        self._publisher, self.trash = uploads.publisher, uploads.publisher.writer.trash
+        self._directories: defaultdict[str, list[TrashEntry]] = defaultdict(list)
+
+    async def look_up(self, key: str) -> Attr | None:
+        """Returns the file of a key, or the one that is in its way. A single mount may have to ask the store."""
+        attr: Attr | None = self._node.vfs.getattr(ROOT_INO)
+        for part in filter(None, key.split("/")):
+            if attr is None or not stat.S_ISDIR(attr.mode):
+                break
+            attr = await self._node.vfs.lookup(attr.ino, name_of_part(part))
+        return attr
+
+    async def settle(self) -> None:
+        """Waits until the files that have just been deleted are in the trash."""
+        differences, path, trash = self._differences, self._path, self.trash
+        with differences.book.awaiting(path):
+            await self._publisher.wait_until(self._transfer.may_commit)
+            await differences.update()
+            with trio.move_on_after(KEEPER_S):  # it may be about to give up the last save
+                await self._publisher.wait_until(lambda: differences.book.is_settled(path))
+            while await self._is_moving() or any(is_below(one.key, path) for one in trash.intended):
+                self._publisher.wake()
+                await trio.sleep(POLL_S)
+
+    async def _is_moving(self) -> bool:
+        differences, is_moving = self._differences, False
+        await differences.update()
+        async for found in differences.below(self._path):
+            decision = differences.decisions.get(found.key)
+            if found.old is None or (decision and decision.action is UploadAction.SKIP):
+                continue
+            if caller.get().acts_for(found.old.uid) and (
+                not found.new or self.trash.wants(found.old)
+            ):
+                if reason := self._transfer.caller.refusal(found.key):
+                    raise CkptfsError(f"the store has not finished its deletion: {reason}")
+                is_moving = True
+        return is_moving
+
+    async def entries(self) -> list[TrashEntry]:
+        """Returns all entries, also of other users and of objects that are still under their keys."""
+        await self._differences.update()
+        await self.trash.load()
+        transfer, deleted = self._transfer, self._differences.retention.deleted
+        entries = {}
+        async for entry in in_slices(self.trash):
+            if entry.is_directory:
+                self._directories[entry.key].append(entry)
+            if is_below(entry.key, self._path):
+                entries[entry.key, entry.etag, entry.stored_ns] = entry
+        rows = transfer.objects.at_or_below(self._path) if self._path else deleted.rows()
+        async for row in in_slices(rows):
+            if transfer.paths.find(row.key) or row.key.startswith(HIDDEN + "/"):
+                continue
+            if deleted.is_deleted(row) or not transfer.paths.current_keys(row.ino):
+                entries.setdefault((row.key, row.etag, row.at_ns), self.trash.describe(row))
+        for directory in sorted({directory_of(entry.key) for entry in entries.values()}):
+            await self.look_up(directory)
+        return list(entries.values())
+
+    def former_directory(self, key: str, entry: TrashEntry) -> TrashEntry | None:
+        """Returns a directory above an entry as it was when it was deleted."""
+        later = (
+            one for one in self._directories.get(key, ()) if one.deleted_ns >= entry.deleted_ns
+        )
+        return min(later, key=lambda one: one.deleted_ns, default=None)
+
+    def is_own(self, entry: TrashEntry) -> bool:
+        user = caller.get()
+        if user.is_manager:
+            return True
+        if entry.uid != user.uid or not is_reachable(self._transfer.index, entry.key):
+            return False
+        above = (self.former_directory(key, entry) for key in prefixes_above(entry.key))
+        root = self._node.vfs.getattr(ROOT_INO)
+        attrs = (root._replace(mode=one.mode, uid=one.uid, gid=one.gid) for one in above if one)
+        return all(user.may(attr, SEARCH) for attr in attrs)
+
+    def has_returned(self, entry: TrashEntry, key: str = "") -> bool:
+        return _stands_for(entry, self._transfer.paths.find(key or entry.key))
+
+    def is_rotated(self, entry: TrashEntry) -> bool:
+        """Returns whether a rule keeps an entry under its own key."""
+        row = None if entry.record_key else self._transfer.objects.get(entry.key)
+        return row is not None and self._differences.retention.is_retained(row)
+
+    # ls --store
+
+    async def reports(self) -> tuple[list[RetainedReport], list[RetainedReport]]:
+        """Returns the checkpoints in the trash, and the topmost paths of each deletion that are no checkpoints."""
+        entries = await self.entries()
+        # A user cannot restore a checkpoint that has a file of another one.
+        shared = {
+            (one.checkpoint, one.deleted_ns // PAUSE_NS + near)
+            async for one in in_slices(entries)
+            if one.checkpoint and not (one.is_directory or caller.get().acts_for(one.uid))
+            for near in (-1, 0, 1)
+        }
+        own = [
+            entry
+            async for entry in in_slices(entries)
+            if self.is_own(entry) and not self.is_rotated(entry)
+            if (entry.checkpoint, entry.deleted_ns // PAUSE_NS) not in shared
+            if entry.is_directory or not self.has_returned(entry)
+        ]
+        checkpoints, others = list[RetainedReport](), list[RetainedReport]()
+        async for deletion in in_slices(deletions_in(own)):
+            directories = {entry.key for entry in deletion if entry.is_directory}
+            by_checkpoint, by_top = defaultdict(list), defaultdict(list)
+            async for entry in in_slices(deletion):
+                above = (key for key in prefixes_above(entry.key) if key in directories)
+                by_top[next(above, entry.checkpoint or entry.key).rstrip("/")].append(entry)
+                if entry.checkpoint and entry.record_key:
+                    by_checkpoint[entry.checkpoint].append(entry)
+            checkpoints += _reports(by_checkpoint, are_checkpoints=True)
+            tops = [top for top, some in by_top.items() if top != some[0].checkpoint]
+            crowded, lines = Counter(map(directory_of, tops)), defaultdict(list)
+            for top in tops:
+                home = directory_of(top)
+                lines[home + "*" if crowded[home] > LISTED_NAMES else top] += by_top[top]
+            others += _reports(lines, are_checkpoints=False)
+        return checkpoints, others
+
+    # restore
+
+    async def require_copies(self, entries: list[TrashEntry]) -> dict[TrashEntry, ObjectInfo]:
+        """Returns the objects of some entries. Only a directory may lack one."""
+        store, infos = self._transfer.store, {}
+
+        async def head(entry: TrashEntry) -> None:
+            if info := await run_in_thread(head_or_none, store, entry.copy, abandon_on_cancel=True):
+                infos[entry] = info
+            elif not entry.is_directory:
+                raise CkptfsError(
+                    f"the store does not have all of it: {entry.key} is missing there"
+                )
+
+        await for_each(entries, head, REQUESTS)
+        return infos
+
+    async def copy_back(
+        self, keys: dict[TrashEntry, str], infos: dict[TrashEntry, ObjectInfo]
+    ) -> None:
+        """Gives each entry an object and a name: directories from the top, and markers after their weights."""
+        store = self._transfer.store
+
+        def copy(entry: TrashEntry) -> None:
+            # The object of another program has no attributes, and would inherit other ones now.
+            meta = rights_as_metadata(entry.mode, entry.uid, entry.gid)
+            if entry.mtime_ns != UNKNOWN_MTIME_NS:
+                meta[PREFIX + "mtime-ns"] = str(entry.mtime_ns)
+            with contextlib.suppress(KeyTaken):  # by an interrupted restore, or by a newer file
+                info, is_copy = (
+                    infos.get(entry),
+                    keys[entry] != entry.key and not entry.is_directory,
+                )
+                if (
+                    info and is_copy and as_directory(store)
+                ):  # a hard link would follow changes of the original
+                    upload_again(store, info, keys[entry], meta | info.meta, ABSENT)
+                elif info:
+                    copy_object(store, info, keys[entry], meta | info.meta, ABSENT)
+                else:
+                    store.put(keys[entry], b"", meta | {PREFIX + "kind": "directory"}, ABSENT)
+
+        def step(entry: TrashEntry) -> ObjectStep:
+            run = partial(run_in_thread, copy, entry, limiter=self.trash.limiter)
+            return ObjectStep(keys[entry], entry.size, entry.is_pointer, (), run)
+
+        levels = defaultdict(list)
+        for entry, key in keys.items():
+            if entry.is_directory:
+                levels[key.count("/")].append(step(entry))
+        large_bytes = self._transfer.sizes.single_put_bytes
+        files = sorted(
+            (entry for entry in keys if not entry.is_directory),
+            key=lambda one: (
+                one.is_pointer,
+                one.size <= large_bytes,
+                -one.key.count("/"),
+                one.mtime_ns,
+            ),
+        )
+        stages = [levels[depth] for depth in sorted(levels)]
+        stages += in_stages(list(map(step, files)), large_bytes)
+        for stage in stages:
+            await for_each(stage, lambda one: one.run(), REQUESTS)
+        for stage in stages:
+            await for_each((one.key for one in stage), self._show, REQUESTS)
+        if isinstance(watch := self._node.store_watch, BucketWatch):
+            watch.copies.accept(set(keys.values()))
+
+    async def _show(self, key: str) -> None:
+        """Gives a new object its name. A pending change of a directory above it can delay that."""
+        assert self._node.arrivals is not None
+        for attempts_left in reversed(range(SHOW_ATTEMPTS)):
+            try:
+                await self.look_up(key)  # in a directory that is not listed yet, this finds it
+                await self._node.arrivals.add_all([key])
+                return
+            except CkptfsError:
+                if not attempts_left:
+                    raise
+                await trio.sleep(POLL_S)
+
+    # restore --erase
+
+    async def erase(self) -> list[TrashEntry]:
+        """Erases the caller's entries, and keeps their objects that are still leaving out of the trash."""
+        user = caller.get()
+        own = [one async for one in in_slices(await self.entries()) if self.is_own(one)]
+        own = [one async for one in in_slices(own) if not self.is_rotated(one)]
+        async for entry in in_slices(own):
+            self.trash.forgo(entry)
+        await self.trash.erase(entry for entry in own if entry.record_key)
+        for path in {
+            one.checkpoint or one.key for one in own if not (one.record_key or one.is_directory)
+        }:
+            await self._publisher.keeper.accept(
+                path, None if user.is_manager else user.uid
+            )  # it has kept them
+        self._publisher.retry_now()
+        self._publisher.reconsider()
+        await self.settle()
+        return own
+
+
+def _reports(
+    lines: dict[str, list[TrashEntry]], *, are_checkpoints: bool
+) -> Iterable[RetainedReport]:
+    for path, entries in lines.items():
+        if files := [entry for entry in entries if not entry.is_directory]:
+            yield RetainedReport(
+                [path],
+                len(files),
+                sum(file.size for file in files),
+                max(file.stored_ns for file in files),
+                objection(file.key for file in files) if are_checkpoints else "",
+                max(entry.deleted_ns for entry in entries),
+            )
