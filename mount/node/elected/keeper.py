@@ -46,6 +46,8 @@ HOLDERS_S = 0.5  # a silent holder must not delay the other facts beyond the pat
 RECENT_NS = 60 * 10**9  # of a death or a recovery
 TIMED_SAVES, SAMPLED_FILES = 3, 4
 REVIEWED_S = 3.0  # a review without a recovery may wait for the store, or for room in etcd
+FILES_PER_PROBE = 64  # a look at the copies of so many files costs as much as a question to a node
+PROMPT_S = 0.05
 ENDING_S = 0.2  # the end of a writer that has just died arrives within this time
 
 
@@ -107,7 +109,8 @@ async def look(node: Node, request: LookRequest, job: Job) -> LookAnswer:
         return LookAnswer(is_pending=True)
     if not (found or suspects):
         return LookAnswer()
-    whole = await keeper.find_whole(found)
+    is_unharmed = not suspects and await _have_live_writers(keeper, found)
+    whole = found if is_unharmed else await keeper.find_whole(found)
     keeper.site.suspect(suspects)
     is_pending = await _is_pending(node, found, whole, suspects)
     # a recovery also waits for the last rank of a job, which may hang for ever
@@ -124,6 +127,16 @@ async def look(node: Node, request: LookRequest, job: Job) -> LookAnswer:
             trio.current_time() - each.recovered_s < RECENT_NS / 1e9 for each in found
         ),
     )
+
+
+async def _have_live_writers(keeper: Keeper, found: set[KeptSeries]) -> bool:
+    """Returns True if no writer of some series has died, and that is cheaper to show than the copies of all files."""
+    writers = keeper.writers_of(found)
+    if sum(len(series.inos) for series in found) > FILES_PER_PROBE * max(1, len(writers)):
+        with trio.move_on_after(PROMPT_S):
+            silent = await keeper.site.find_silent(writers)
+            return not (silent or any(series.deaths for series in found))
+    return False
 
 
 async def _is_pending(

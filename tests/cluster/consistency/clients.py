@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from replicator.cluster.names.directory_rights import EVIDENCE
 from tests.cluster.consistency.history import Operation, Recorder
 from tests.cluster.healing import probes
 from tests.cluster.healing.layout import RUN, step_of
@@ -77,6 +78,16 @@ class Client:
         claims = [f"{CLAIMS}/{self._recent_claim(4)}" for _ in range(2)]
         with self._record("isfile", self._rng.choice((*claims, REPLACED))) as look:
             look.value = os.path.isfile(path_of(look.name))
+
+    def sweep(self) -> None:
+        """Looks for so many claims at once that its node takes the right to their directory."""
+        for number in range(2 * EVIDENCE):
+            os.path.isfile(path_of(f"{CLAIMS}/never_{number}"))
+        for _ in range(EVIDENCE):
+            with self._record("isfile", f"{CLAIMS}/{self._recent_claim(1)}") as look:
+                look.value = os.path.isfile(path_of(look.name))
+            time.sleep(0.01)
+        self._pause(8)
 
     def overwrite(self) -> None:
         name = self._rng.choice((OVERWRITTEN, REPLACED))
@@ -167,7 +178,7 @@ def _append(descriptor: int, append: Operation) -> None:
 
 
 PROGRAMS = (
-    *(Client.keep_lock, Client.pass_lock, Client.compete, Client.look),
+    *(Client.keep_lock, Client.pass_lock, Client.compete, Client.look, Client.sweep),
     *(Client.overwrite, Client.append, Client.read, Client.ask_status),
 )
 
