@@ -6,11 +6,12 @@ import pytest
 import trio
 
 from fs.errors import FsError
+from replicator.cluster.transport.messages import SMALL_FILE_BYTES
 from replicator.replicas.copier import CopyPostponed
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import PEERS, STORE
 
-DATA = bytes(128 << 10)
+DATA = bytes(2 * SMALL_FILE_BYTES)  # each is copied alone
 TIMEOUT_S = 4.0
 
 
