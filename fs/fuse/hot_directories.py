@@ -18,7 +18,7 @@ MAX_DIRECTORIES = 1024
 
 
 @dataclass(slots=True)
-class _Use:
+class _Heat:
     parent: int
     lookups: int = 0
     used_s: float = -math.inf
@@ -29,12 +29,12 @@ class HotDirectories:
     """The directories that programs have looked up lately, by node id."""
 
     def __init__(self) -> None:
-        self._uses: dict[int, _Use] = {}
+        self._uses: dict[int, _Heat] = {}
         self._cached_until_s = -math.inf
 
     def note_lookup(self, parent: int, directory: int) -> None:
         now_s = trio.current_time()
-        use = self._uses[directory] = self._uses.pop(directory, _Use(parent))
+        use = self._uses[directory] = self._uses.pop(directory, _Heat(parent))
         use.lookups = use.lookups + 1 if now_s < use.used_s + PAUSE_S else 1
         use.parent, use.used_s = parent, now_s
         if len(self._uses) > MAX_DIRECTORIES:

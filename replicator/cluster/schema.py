@@ -172,6 +172,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     # the part of `arena_bytes` and `used_bytes` that is on a local disk; other nodes place replicas by the totals
     disk_bytes: int = 0
     disk_used_bytes: int = 0
+    recalls_directories: bool = False  # before it changes them; 0.9.0 does not
     is_cold: bool = False  # its arena is new, and no job has saved or loaded a checkpoint yet
 
 

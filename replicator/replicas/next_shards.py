@@ -31,7 +31,7 @@ PAUSE_S = 5.0  # without an open, after which the names of a directory are read 
 
 
 @dataclass
-class _Opens:
+class _ShardOpens:
     """The opens in one directory. *orders*: the positions of its names. *ordered_at*: `opens` at that time."""
 
     used_s: float
@@ -69,7 +69,7 @@ class NextShards:
         self._peers = peers
         self._copies = copies
         self._evictor = evictor
-        self._series: OrderedDict[InodeNumber, _Opens] = OrderedDict()
+        self._series: OrderedDict[InodeNumber, _ShardOpens] = OrderedDict()
 
     async def before_open(self, attr: Attr) -> None:
         """Notes an open for reading. If the file is not cached, it may be fetched with the next ones."""
@@ -83,10 +83,10 @@ class NextShards:
                         if self._wanted(directory, name):
                             await self._fetch_following(directory, series)
 
-    def _note(self, directory: InodeNumber, name: bytes) -> _Opens:
+    def _note(self, directory: InodeNumber, name: bytes) -> _ShardOpens:
         now_s, series = trio.current_time(), self._series.pop(directory, None)
         if series is None or now_s > series.used_s + PAUSE_S:
-            series = _Opens(now_s)
+            series = _ShardOpens(now_s)
         self._series[directory], series.used_s = series, now_s
         if len(self._series) > MAX_DIRECTORIES:
             self._series.popitem(last=False)
@@ -104,7 +104,7 @@ class NextShards:
         record = self._inodes.cache.name((directory, name))
         return record if record is not None and is_small(record) else None
 
-    async def _fetch_following(self, directory: InodeNumber, series: _Opens) -> None:
+    async def _fetch_following(self, directory: InodeNumber, series: _ShardOpens) -> None:
         following = series.following()
         is_at_end = following is None or following[-1] in series.recent
         if is_at_end and series.opens >= 1.5 * series.ordered_at:  # it may know more names by now

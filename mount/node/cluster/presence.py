@@ -54,6 +54,7 @@ class Presence:
             arena=access.identity.number,
             domain=self._core.settings.domain,
             release=mount.VERSION,
+            recalls_directories=True,
             mounted_ns=access.mounted_ns,
             settled_ns=max(metadata.settled_ns, granted_ns) if is_settled else 0,
             lease=self._names.membership.lease,

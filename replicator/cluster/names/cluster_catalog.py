@@ -18,6 +18,7 @@ from fs.metadata.catalog import Inserted, LocalCatalog
 from fs.metadata.catalog import Place as LocalPlace
 from fs.types import RENAME_EXCHANGE, Attr, DirEntry, InodeNumber, Op
 from replicator.cluster.etcd import Etcd
+from replicator.cluster.membership import Membership
 from replicator.cluster.names.changes import Namespace
 from replicator.cluster.names.directory_rights import DirectoryRights
 from replicator.cluster.names.etcd_access import EtcdAccess
@@ -60,9 +61,8 @@ class ClusterCatalog:
         calls: PendingCalls,
         *,
         cache_s: float,
-        has_lapsed: Callable[[float], bool],
+        membership: Membership,
         import_names: ImportNames,
-        why_replaced: Callable[[], str],
     ) -> None:
         self._transactions = transactions
         self._namespace = namespace
@@ -74,11 +74,11 @@ class ClusterCatalog:
         self._open_files = inodes.open_files
         self._arena_number = inodes.me.arena
 
-        self.access = access = EtcdAccess(transactions, inodes, why_replaced)
+        self.access = access = EtcdAccess(transactions, inodes, membership.why_replaced)
         self.change, self.go_offline = access.change, transactions.hard_mount.go_offline
 
         self._hot = calls.hot
-        self.directories = DirectoryRights(etcd, transactions, inodes, access.listings)
+        self.directories = DirectoryRights(etcd, transactions, inodes, access.listings, membership)
         self.note_append, self.logs_with_rights = rights.note_append, rights.logs
         self.attributes_s = self.directories.attributes_s
         self.reader = reader = NameReader(
@@ -99,7 +99,7 @@ class ClusterCatalog:
         self.listing_timeout_s = listed.listing_timeout_s
 
         self._writer = writer = InodeWriter(
-            access, reader, transactions, namespace, inodes, local, holders, has_lapsed
+            access, reader, transactions, namespace, inodes, local, holders, membership.has_lapsed
         )
         self.next_version, self.save_version = writer.next_version, writer.save_version
         self.is_published, self.edits = writer.is_published, writer.edits

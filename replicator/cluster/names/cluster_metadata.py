@@ -141,8 +141,7 @@ class ClusterMetadata:
         local = LocalCatalog(self.index, fault, inodes)
         self.catalog = ClusterCatalog(
             etcd, self.transactions, self.namespace, inodes, local, holders, self.rights,
-            self.subscriptions, calls, cache_s=cache_s, has_lapsed=membership.has_lapsed,
-            import_names=import_names, why_replaced=membership.why_replaced,
+            self.subscriptions, calls, cache_s=cache_s, membership=membership, import_names=import_names,
         )  # fmt: skip
         self._listings = self.catalog.access.listings
         self.trimmer = Trimmer(inodes, self._listings, self.transactions, self)

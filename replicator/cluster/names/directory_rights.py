@@ -8,6 +8,7 @@ Invariants:
 - Many nodes can have the right to one directory. It is a right to read: each change still waits for etcd.
 - A node uses a right only if etcd has had its key since before the listing, and only for `TERM_S` after a renewal.
 - It deletes that key only when the kernel's cache of the attributes has expired too.
+- No node has a right while a member would not recall it.
 - A right costs no more than the lookups that have earned it, and ends when they do.
 """
 
@@ -23,6 +24,7 @@ import trio
 from fs.fuse.hot_directories import KERNEL_S, TICK_S
 from fs.types import NO_INODE, Attr, InodeNumber
 from replicator.cluster.etcd import Etcd, EtcdError, Txn, below
+from replicator.cluster.membership import Membership
 from replicator.cluster.names.directory_recalls import TERM_S
 from replicator.cluster.names.inodes import Inodes
 from replicator.cluster.names.listings import Listings
@@ -77,8 +79,14 @@ class DirectoryRights:
     """The rights of this node. Without `run`, it takes none."""
 
     def __init__(
-        self, etcd: Etcd, transactions: Transactions, inodes: Inodes, listings: Listings
+        self,
+        etcd: Etcd,
+        transactions: Transactions,
+        inodes: Inodes,
+        listings: Listings,
+        membership: Membership,
     ) -> None:
+        self._membership = membership
         self._etcd = etcd
         self._transactions = transactions
         self._recalls = transactions.directories
@@ -153,7 +161,12 @@ class DirectoryRights:
     def _may_take(self) -> bool:
         transactions = self._transactions  # after its claim, no earlier worker can change a name
         is_ready = transactions.claimed.is_set() and not transactions.hard_mount.is_full
-        return is_ready and len(self._recalls.own) < MAX_RIGHTS and not self._recalls.is_unsure
+        return is_ready and len(self._recalls.own) < MAX_RIGHTS and self._may_hold()
+
+    def _may_hold(self) -> bool:
+        members = self._membership.members
+        is_respected = all(member.recalls_directories for member in members.values())
+        return is_respected and self._inodes.me.name in members and not self._recalls.is_unsure
 
     async def _hold(self, directory: InodeNumber, series: _Lookups, right: _DirectoryRight) -> None:
         """Takes a right, keeps it while it is used, and gives it up."""
@@ -196,7 +209,7 @@ class DirectoryRights:
         right.listed = revision, self._cache.updates
         while True:
             await trio.sleep_until(right.until_s - TERM_S + RENEW_S)
-            is_used = trio.current_time() < right.used_s + PAUSE_S and not self._recalls.is_unsure
+            is_used = trio.current_time() < right.used_s + PAUSE_S and self._may_hold()
             if not (is_used and directory in self._rights and await self._renew(directory, right)):
                 return
 

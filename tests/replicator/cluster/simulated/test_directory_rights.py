@@ -9,7 +9,9 @@ import random
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from mount.node.cluster.presence import Presence
 from replicator.cluster.names.directory_recalls import REST_S, TERM_S
 from replicator.cluster.names.directory_rights import EVIDENCE, NAMES_PER_LOOKUP, DirectoryRights
 from tests.replicator.cluster.simulated.test_barriers import (
@@ -123,6 +125,34 @@ def test_a_holder_that_is_cut_off_waits_after_its_term():
         assert waiting.cancelled_caught
         c.heal()
         assert await c.read(SHARDS[0]) == b"weights"
+
+    run(story)
+
+
+def test_a_member_that_would_not_recall_a_right_ends_it(monkeypatch):
+    async def story(cluster):
+        a, _, c = await mounted(cluster)
+        await a.makedirs("run/step_1")
+        assert await earn_right(cluster, c)
+
+        async def look():
+            for number in itertools.count():
+                await c.stat(f"run/step_1/{number}")
+                await cluster.sleep(0.02)
+
+        def describe(presence):
+            record = describe_as_current(presence)
+            return replace(record, recalls_directories=record.arena in current)
+
+        current = {node.parts.cluster.names.metadata.me.arena for node in cluster.nodes}
+        describe_as_current = Presence.describe
+        monkeypatch.setattr(Presence, "describe", describe)
+        cluster.nursery.start_soon(look)
+        await cluster.add("old")
+        await cluster.sleep(TERM_S)
+        for _ in range(10):
+            assert not holders(cluster)
+            await cluster.sleep(0.1)
 
     run(story)
 
