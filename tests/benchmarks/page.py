@@ -16,6 +16,7 @@ SHOWN = {
     "commands": "",
     "job_costs": "",
     "like_amazon": "(?!depth|bytes)|bytes.*quarter",
+    "many_shards": "",
     "node": "",
     "ranks_limited": _NO_CPU,
     "small_calls": "",

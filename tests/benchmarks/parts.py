@@ -76,6 +76,9 @@ PARTS = {
     "small_calls": Part(
         "python -m tests.benchmarks.small_calls", "--files 9 --rounds 1", limit_s=600
     ),
+    "many_shards": Part(
+        "python -m tests.benchmarks.many_shards", "--files 9 --rounds 1", limit_s=600
+    ),
     "commands": Part(
         "python -m tests.benchmarks.commands",
         "--files 20 --ranks 20 --objects 100 --rounds 1",
