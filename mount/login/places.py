@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import signal
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from fs.storage.base import HIDDEN
 from mount.system import mounts, run_dir
+from mount.system.exit_status import EXIT_INTERRUPTED
 
 if TYPE_CHECKING:
     from mount.login.store import PlainStore, UnmountedStore
@@ -38,7 +40,16 @@ def bucket_store(path: str) -> UnmountedStore | None:
         return None
     from mount.login.bucket import BucketStore  # slow to import
 
+    # These commands only read, and a KeyboardInterrupt would wait for each request in a thread.
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, _end_at_once)
     return BucketStore(path)
+
+
+def _end_at_once(number: int, frame: object) -> None:
+    if os.isatty(2):
+        os.write(2, b"\x1b[?25h\n")  # shows the cursor, which a progress bar may have hidden
+    os._exit(EXIT_INTERRUPTED)
 
 
 def plain_store(path: str) -> PlainStore | None:

@@ -3,6 +3,8 @@
 import io
 import json
 import os
+import signal
+import subprocess
 import sys
 import time
 import zipfile
@@ -17,6 +19,7 @@ from fs.storage.intents import INTENTS, Intent, NameChange
 from fs.storage.owner import Owner
 from mount.cli.main import cli, run
 from tests.support.services import s3_faults
+from tests.support.waiting import DEADLINE_S, wait_until
 
 
 def weights(size=2000):
@@ -68,7 +71,9 @@ def reader(rgw):
 def bucket(rgw, reader, proxy, monkeypatch, capsys):
     for name, value in (rgw.credentials_env(reader) | {"AWS_ENDPOINT_URL": proxy.url}).items():
         monkeypatch.setenv(name, value)
-    return Bucket(rgw, reader, capsys)
+    handler = signal.getsignal(signal.SIGINT)
+    yield Bucket(rgw, reader, capsys)
+    signal.signal(signal.SIGINT, handler)
 
 
 @pytest.mark.mount
@@ -159,6 +164,16 @@ def test_failed_request_never_names_an_older_save(bucket, proxy, word):
     with proxy.inject(s3_faults.reset_before_body(), when=is_chosen, times=None):
         assert "cannot tell" in bucket.ask("latest", "run", 7)["error"]
     assert bucket.ask("latest", "run")["path"].endswith("step_2")
+
+
+def test_ctrl_c_ends_the_wait_for_a_silent_bucket(bucket, proxy):
+    proxy.inject(s3_faults.black_hole(), times=None)
+    command = [sys.executable, "-m", "mount.cli.main", "latest", f"{bucket.url}/run"]
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a child inherits an ignored one
+    with subprocess.Popen(command) as process:
+        wait_until(lambda: proxy.requests, "a request")
+        process.send_signal(signal.SIGINT)
+        assert process.wait(DEADLINE_S) == 130
 
 
 def test_key_for_one_run_is_enough(bucket, proxy):
