@@ -22,7 +22,7 @@ import trio
 from fs.cache.arena import Arena
 from fs.cache.downloads.block_download import BlockDownloader, NoRoom
 from fs.cache.downloads.block_run import BlockRun
-from fs.cache.downloads.partial_file import AHEAD_BYTES, RANGE_BYTES, PartialFile, PartialFiles
+from fs.cache.downloads.partial_file import RANGE_BYTES, PartialFile, PartialFiles
 from fs.cache.downloads.read_buffer import ReadBuffer
 from fs.cache.downloads.readahead import Allowance
 from fs.cache.replica_reader import (
@@ -64,7 +64,7 @@ class DownloadQueue:
         self._queue: dict[PartialFile, dict[int, None]] = {}  # blocks to fetch ahead, in this order
         self._running_requests = 0
         self._runs: set[BlockRun] = set()
-        self._allowance = Allowance(AHEAD_BYTES, files.ahead_bytes)
+        self._allowance = Allowance(NEAR_BLOCKS * RANGE_BYTES, files.ahead_bytes)
         self.nursery: trio.Nursery | None = None
         self.fetched_bytes = 0
 

@@ -160,7 +160,6 @@ class StreamedRange:
             if checksum:
                 self.done = end
                 self._on_done(piece, checksum)
-                if (
-                    is_replica and end == self._end < stop
-                ):  # the store gets a request for each piece
+                # the store gets a request for each piece, which ends by itself
+                if is_replica and end == self._end < stop:
                     raise _Ended

@@ -12,7 +12,8 @@ import trio.testing
 
 from fs.storage.base import ObjectChanged, StoreError
 from fs.storage.body import FileBody
-from fs.storage.part_requests import MAX_SAVED_REPEATS, PARTS_PER_REPEAT, PartRequests
+from fs.storage.part_requests import PartRequests
+from fs.storage.repeats import ANSWERS_PER_REPEAT, MAX_SAVED_REPEATS
 from fs.storage.request_metrics import MeteredStore
 from fs.threads import for_each
 from tests.support.virtual import processes
@@ -94,7 +95,7 @@ def test_a_store_that_becomes_slow_gets_few_repeats(send):
 def test_requests_that_hang_are_bounded(send):
     sent = send(2000, lambda number, attempt: 3600 if (number % 20, attempt) == (0, 1) else PART_S)
     assert SLOTS < sent.most <= 2 * SLOTS
-    assert sent.repeats <= 2000 / PARTS_PER_REPEAT
+    assert sent.repeats <= 2000 / ANSWERS_PER_REPEAT
 
 
 def test_a_larger_part_may_take_longer(send):

@@ -3,7 +3,7 @@
 import pytest
 
 from fs.storage.base import SPARE, StoreError, StoreRefused
-from fs.storage.part_requests import MIN_LATE_S
+from fs.storage.repeats import MIN_LATE_S
 from mount.node.uploads import transfer_sizes
 from replicator.writeback.cluster.file_uploader import FileUploader
 from replicator.writeback.context import TransferSizes
