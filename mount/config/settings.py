@@ -186,7 +186,10 @@ DESCRIPTIONS = {
         ),
         "transfers": (
             "parallel uploads of this node, and parallel downloads from the store and from each other node; 1 to 256. "
-            "On larger nodes, the default is one for each core and GiB of RAM that the mount may use, up to 128"
+            "On larger nodes, the default is one for each core, up to 128. With a bucket, "
+            "it is enough to fill the fastest "
+            "network card, up to four for each core and 256; two for each core if no card reports its speed. "
+            "Each needs a GiB of the RAM that the mount may use"
         ),
         "full_wait_s": "how long a write waits for free memory before it fails with ENOSPC; 0 to 86400"
         + _IN_JOBS,

@@ -91,7 +91,8 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_connections: Annotated[
         int,
         _doc(
-            "size of the connection pool; further concurrent requests open extra connections; 1 to 512"
+            "size of the connection pool; a mount's default is at least its `transfers`; "
+            "further concurrent requests open extra connections; 1 to 512"
         ),
     ] = 32
     max_copy_bytes: Annotated[

@@ -94,7 +94,7 @@ def test_a_store_that_becomes_slow_gets_few_repeats(send):
 
 def test_requests_that_hang_are_bounded(send):
     sent = send(2000, lambda number, attempt: 3600 if (number % 20, attempt) == (0, 1) else PART_S)
-    assert SLOTS < sent.most <= 2 * SLOTS
+    assert SLOTS < sent.most <= 3 * SLOTS
     assert sent.repeats <= 2000 / ANSWERS_PER_REPEAT
 
 

@@ -52,6 +52,11 @@ def run(node: FetchNode, test: Callable[[FetchNode], Awaitable[None]]) -> None:
 DATA = random.Random(1).randbytes(20 * MIB + 12345)
 
 
+async def read_one_block(node: FetchNode, fh: int) -> None:
+    """Leaves a file partly cached. A read of its start would fetch all of it."""
+    assert await node.read(fh, 2 * MIB, 10) == DATA[2 * MIB :][:10]
+
+
 def test_a_file_read_to_the_end_is_cached(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
@@ -316,7 +321,7 @@ def test_a_read_continues_after_a_rename(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("old", DATA)
         fh = await node.open(ino)
-        assert await node.read(fh, 0, 10) == DATA[:10]
+        await read_one_block(node, fh)
         node.dirty.add(ino)
         etag = node.store.copy("old", "new", {}, None)
         node.store.delete("old")
@@ -346,8 +351,7 @@ def test_truncating_to_zero_downloads_nothing(make: Make) -> None:
             ino = await node.remote(name, DATA)
             before = node.attr(ino)
             reader = await node.open(ino)
-            assert await node.read(reader, 0, 10) == DATA[:10]
-            await node.idle()  # until readahead has finished
+            await read_one_block(node, reader)
             node.store.reads.clear()
             if how == "open":
                 fh = await node.open(ino, os.O_WRONLY | os.O_TRUNC)
@@ -461,7 +465,7 @@ def test_a_deleted_open_file_can_be_read_to_the_end(make: Make) -> None:
     async def test(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         fh = await node.open(ino)
-        assert await node.read(fh, 0, 10) == DATA[:10]
+        await read_one_block(node, fh)
         node.store.before = lambda offset, size: threading.Event().wait(0.1)
         await node.vfs.unlink(ROOT_INO, b"f", OP)
         assert node.fetcher.holds("f"), "the object must not be deleted yet"
@@ -483,7 +487,7 @@ def test_a_new_worker_discards_partial_files(make: Make, tmp_path: Path) -> None
     async def begin(node: FetchNode) -> None:
         ino = await node.remote("f", DATA)
         fh = await node.open(ino)
-        assert await node.read(fh, 0, 10) == DATA[:10]
+        await read_one_block(node, fh)
         fd = node.arena.open(ino)
         os.pwrite(fd, b"damage", 0)
         os.close(fd)
