@@ -34,8 +34,10 @@ from mount.protocol.answers import KeptSave
 from mount.protocol.permissions import HIDDEN, caller, visible
 from mount.protocol.runs import NamedSave, RunReport, RunsAnswer, RunsRequest
 from mount.system.run_dir import user_name
+from replicator.saves.batches import is_true_of_all
 from replicator.saves.book import KeptSeries
 from replicator.saves.history.places import directories_up, home_of, is_best_copy
+from replicator.writeback.durability import DURABLE
 from replicator.writeback.manifests.idle_series import AT_ONCE
 from replicator.writeback.planning.differences import PathCounts
 
@@ -146,9 +148,24 @@ async def _active_row(node: Node, series: KeptSeries) -> _Series | None:
     keys, in_ram, in_store = [whole.largest().key], record.ram.safe, record.store.safe
     kept = await kept_saves(node, series, saves, is_brief=True)
 
-    def describe(tier: WholeSave | None, shown: KeptSave) -> tuple[NamedSave | None, bool]:
+    in_ram, in_store = _if_shown(in_ram, kept.replicated), _if_shown(in_store, kept.stored)
+    if (
+        node.uploads
+        and record.store.safe is not None
+        and not await _has_objects(node, record.store.safe)
+    ):
+        # The store has lost a part of that checkpoint. The keeper has no record of the one before.
+        others = [
+            one for one in history.candidates() if not (kept.paths and one == save.checkpoint)
+        ]
+        older = [one for one in others if one.saved_ns < record.store.safe.saved_ns]
+        in_store = await _first_intact(node, older, with_replicas=False)
+        if node.cluster is not None:
+            in_ram = in_ram or await _first_intact(node, others, with_replicas=True)
+
+    def describe(tier: WholeSave | None) -> tuple[NamedSave | None, bool]:
         """Returns the save of a tier, and whether it is the newest."""
-        if tier is None or not shown.key or shown.is_partial or shown.saved_ns != tier.saved_ns:
+        if tier is None:
             return None, False
         if save in usable and tier.label == save.label and {*files} <= {*tier.files}:
             return _named(whole, is_proven=is_proven), True
@@ -157,13 +174,54 @@ async def _active_row(node: Node, series: KeptSeries) -> _Series | None:
         keys.append(tier.largest().key)
         return _named(tier, is_proven=not tier.doubt), False
 
-    safe, is_safe = describe(in_ram, kept.replicated)
-    stored, is_stored = describe(in_store, kept.stored)
+    safe, is_safe = describe(in_ram)
+    stored, is_stored = describe(in_store)
     if stored and (is_stored or not safe or (safe.saved_ns < stored.saved_ns and not is_safe)):
         safe, is_safe = stored, is_stored
     newest = _named(whole, is_proven=is_proven)
     report = RunReport("", whole.largest().uid, newest, safe, stored, is_safe, is_stored)
     return _Series(report, keys, list(save.written.values()))
+
+
+def _if_shown(save: WholeSave | None, shown: KeptSave) -> WholeSave | None:
+    is_shown = save and shown.key and shown.saved_ns == save.saved_ns and not shown.is_partial
+    return save if is_shown else None
+
+
+async def _has_objects(node: Node, save: WholeSave) -> bool:
+    """Returns whether no object of a save is known to be missing. An earlier keeper may have found that."""
+    uploads, carried = node.require_uploads(), set(save.carried)
+    objects_of, lacks = uploads.publisher.safe.objects_of, uploads.object_check.lacks
+    needed = [file for file in save.files if file.has_bytes and file.key not in carried]
+    return await is_true_of_all(lambda file: not all(map(lacks, objects_of(file))), needed)
+
+
+async def _first_intact(
+    node: Node, saves: list[WholeSave], *, with_replicas: bool
+) -> WholeSave | None:
+    """Returns the first save of which each file is in the store, or *with_replicas* on two nodes that answer."""
+    cluster = (
+        node.cluster
+        if with_replicas and node.cluster and not node.cluster.roll_call.silent
+        else None
+    )
+
+    def is_kept(file: SavedFile) -> bool:
+        attr = node.core.index.attr_by_number(file.ino)
+        if attr is None or not file.has_bytes:
+            return attr is not None
+        is_stored = node.copies.upload_state(attr)[0] == DURABLE and not node.copies.is_missing(
+            attr
+        )
+        return is_stored or (cluster is not None and cluster.replicas.site.has_all_copies(file))
+
+    for save in saves:
+        if cluster is not None:
+            with trio.move_on_after(STEP_S), contextlib.suppress(CkptfsError):
+                await cluster.replicas.site.look_up(save.files)
+        if await is_true_of_all(is_kept, save.files):
+            return save
+    return None
 
 
 async def _add_idle(

@@ -147,6 +147,20 @@ def test_the_table_follows_removals_renames_and_rewinds(nodes, is_new_mount, mon
     run(story, has_store=True)
 
 
+def test_an_older_save_counts_when_the_store_loses_a_part_of_the_newest():
+    async def story(cluster):
+        node = await cluster.add(cluster="")
+        for step in (1, 2):
+            await save(node, "run", LAYOUTS[0](step))
+            await node.ask("wait")
+        await node.ask("evict", "run", recursive=True)
+        cluster.store.delete("run/step_2/optimizer.pt")
+        await node.ask("status", confirms=True)
+        assert names_of((await table(node))[0]["run"])[1:] == ["step_1", "step_1"]
+
+    run(story, has_store=True)
+
+
 def test_labels_are_bounded_and_rules_leave_nothing_to_upload(monkeypatch):
     async def story(cluster):
         node = await cluster.add(cluster="")
