@@ -160,9 +160,10 @@ class RestoreRequest(PathRequest[answers.RestoreAnswer], tag="restore"):
 
     *imports*: also objects that another program has added. No rule retains those when their files are deleted.
     *to*: the path of a copy, which it makes instead. *erases*: it takes the path out of the trash instead.
+    With either, *imports* is None. An elected node that does not know them refuses that, and restores nothing.
     """
 
-    imports: bool = False
+    imports: bool | None = False
     to: bytes = b""
     erases: bool = False
 

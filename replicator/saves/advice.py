@@ -65,7 +65,7 @@ class Advice:
                 number = self._book.grouping.policy.rule_for(key).number
                 text = (
                     f"rule {number} has `{'` and `'.join(settings)}`, but no numbered checkpoint is recognised here, "
-                    "so every file is uploaded, and only weights under a numbered name are retained; name the "
+                    "so every file is uploaded, and no overwritten version is retained; name the "
                     "checkpoints with `group`"
                 )
                 found.append((directory, text))

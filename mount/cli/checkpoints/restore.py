@@ -51,7 +51,7 @@ def restore(path: str, new_path: str | None, erase: bool, as_json: bool) -> None
         if to and created:
             os.makedirs(created[-1])
         with ProgressBar("erasing" if erase else "restoring", quiet=as_json) as bar:
-            request = RestoreRequest(imports=not to, to=to, erases=erase)
+            request = RestoreRequest(imports=None if to or erase else True, to=to, erases=erase)
             answer = ask_about(path, request, lambda _: bar.show_step("waiting for the store"))
         for restored in () if erase else (*created, destination):
             with contextlib.suppress(FileExistsError):

@@ -74,7 +74,7 @@ async def restore(node: Node, request: RestoreRequest, job: Job) -> RestoreAnswe
         return _answer(erased)
     await deleted.settle()
     async with contextlib.nullcontext() if publishing is None else publishing.restoring:
-        return await _restore(node, deleted, key, to, imports=request.imports)
+        return await _restore(node, deleted, key, to, imports=bool(request.imports))
 
 
 async def follow(node: Node, request: FollowRequest, job: Job) -> Answer:
@@ -136,6 +136,10 @@ async def _restore(
     if not path or not deletions:  # the top of the mount has the deletions of all runs
         return await _import(node, path, imports=imports)
     chosen = (own or deletions)[0]
+    is_earlier = chosen[0].deleted_ns < deleted.trash.undone_ns.get(path, 0)
+    if is_earlier and not to and node.core.paths.find(path) is not None:
+        text = "to restore files of earlier deletions, name them as `ckptfs ls --store` does"
+        raise CkptfsError(f"it is restored already; {text}")
     keys = {one: to + one.key.removeprefix(path) if to else one.key for one in chosen}
     free = await _free_keys(node, deleted, keys)
     skipped = sum(
@@ -155,6 +159,7 @@ async def _restore(
             if not (to or one.record_key) or deleted.has_returned(one, keys[one])
         ]
         if not to:
+            deleted.trash.undone_ns[path] = chosen[-1].deleted_ns
             done = (one for one in returned if one.record_key)
             await deleted.trash.release([one for one in done if not (skipped and one.is_directory)])
     finally:

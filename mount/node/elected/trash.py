@@ -176,7 +176,8 @@ class UserTrash:
                     by_checkpoint[entry.checkpoint].append(entry)
             checkpoints += _reports(by_checkpoint, are_checkpoints=True)
             tops = [top for top, some in by_top.items() if top != some[0].checkpoint]
-            crowded, lines = Counter(map(directory_of, tops)), defaultdict(list)
+            crowded = Counter(map(directory_of, tops))
+            lines = defaultdict[str, list[TrashEntry]](list)
             for top in tops:
                 home = directory_of(top)
                 lines[home + "*" if crowded[home] > LISTED_NAMES else top] += by_top[top]

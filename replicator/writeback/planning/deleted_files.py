@@ -29,6 +29,7 @@ SECOND_NS = 10**9
 # `rm -r` may go on if it has removed a name this recently; the second time applies if its process is known to run
 REMOVING_NS, RUNNING_NS = SECOND_NS // 5, 2 * SECOND_NS
 SCRIPT_NS = 10 * SECOND_NS  # between the end of a save and the `rm` of its script
+_Series = tuple[str, str, int, bool]  # directory, name, owner, and whether only stored saves count
 
 
 class _Deletion(NamedTuple):
@@ -59,7 +60,7 @@ class DeletedFiles:
         self._renamed: dict[str, int] = {}  # the inodes of objects under their former keys
         self._directories: dict[str, _Deletion] = {}  # also afterwards
         self._removing: dict[str, int] = {}  # directories whose last change below was a removal
-        self._newest: dict[tuple[str, str, int], Group] = {}  # by directory, series and owner
+        self._newest: dict[_Series, Group] = {}
         self._listed: set[str] = set()  # directories for which `_newest` is current
 
     # changes
@@ -80,6 +81,7 @@ class DeletedFiles:
         if old is None or not old.ino or (now is not None and now.ino == old.ino):
             self._seen.pop(key, None)
             self._renamed.pop(key, None)
+            self._listed.clear()
         elif not self.is_deleted(old):
             # A renamed file is not deleted. A hard link is: the store has its other names already.
             names = self._paths.current_keys(old.ino)
@@ -106,6 +108,13 @@ class DeletedFiles:
         """Returns when a file was deleted; now, if that was before the start of this worker."""
         return self._seen[row.key].at_ns if self.is_deleted(row) else time.time_ns()
 
+    def lost_ns(self, row: StoredObject) -> int:
+        """Like `deleted_ns`. But a rotated save may be the only stored one, so it is lost with its run."""
+        group = self._book.group_of(row.key)
+        is_rotated = group and self.has_lost_run(row, group) and self._job_of(row.ino)
+        removal = self._directories.get(directory_of(group.entry)) if group and is_rotated else None
+        return max(self.deleted_ns(row), removal.at_ns - 1 if removal else 0)
+
     def removed_directory(self, row: StoredObject) -> str:
         """Returns the topmost directory that was removed with a file, or later; "" if there is none."""
         since_ns = self.deleted_ns(row) - SECOND_NS
@@ -120,12 +129,12 @@ class DeletedFiles:
         removed = self.removed_directory(row)
         return bool(removed) and directory_of(group.entry).startswith(removed)
 
-    def is_rotated(self, row: StoredObject, group: Group) -> bool:
-        """Returns whether the mount has a later checkpoint in the series of a deleted one."""
+    def is_rotated(self, row: StoredObject, group: Group, *, in_store: bool = False) -> bool:
+        """Returns whether the mount has a later checkpoint than a deleted one. *in_store*: the store has it too."""
         if self.has_lost_run(row, group):
             return False
         home = directory_of(group.entry)
-        series = home, group.series, row.uid
+        series = home, group.series, row.uid, in_store
 
         def has_successor() -> bool:
             newest = self._newest.get(series)
@@ -146,15 +155,19 @@ class DeletedFiles:
     def _list(self, home: str) -> None:
         self._listed.add(home)
         attr = self._paths.find(home) if home else self._index.attr(ROOT_INO)
-        newest: dict[tuple[str, str, int], Group] = {}
+        newest: dict[_Series, Group] = {}
         for entry in self._index.children(attr.ino, 0, -1) if attr else ():
             path = home + key_part(entry.name)
             key = path + "/" * stat.S_ISDIR(entry.attr.mode)
             group = self._book.grouping.place(key)[1] or guess(key)
             if group is not None and not stat.S_ISLNK(entry.attr.mode) and self._is_filled(path):
-                series = home, group.series, entry.attr.uid
-                if series not in newest or group.numbers > newest[series].numbers:
-                    newest[series] = group
+                files = (one for one in self._objects.below(path + "/") if one.key[-1] != "/")
+                first = self._objects.get(path) or next(files, None)
+                is_stored = first is not None and not self.is_deleted(first)
+                for in_store in {False, is_stored}:
+                    series = home, group.series, entry.attr.uid, in_store
+                    if series not in newest or group.numbers > newest[series].numbers:
+                        newest[series] = group
         if len(self._newest) > MAX_REMEMBERED:
             self._newest, self._listed = {}, {home}
         self._newest |= newest

@@ -149,7 +149,7 @@ class Retention:
 
     def _is_superseded(self, found: StoredObject, group: Group) -> bool:
         """Returns whether a new mount would show a later checkpoint beside a deleted one."""
-        if self.deleted.is_rotated(found, group):
+        if self.deleted.is_rotated(found, group, in_store=True):
             return True
         # The job deletes its only checkpoint before it saves the next. The keeper has that one meanwhile.
         series = self._book.named(group.series)

@@ -66,6 +66,9 @@ class Trash:
             set()
         )  # the next owner of the store would finish their deletion
         self.restoring: set[TrashEntry] = set()
+        self.undone_ns: dict[
+            str, int
+        ] = {}  # by path: the time of the last deletion that was restored
         self.limiter = trio.CapacityLimiter(2 * REQUESTS)  # so that no upload waits for a copy
         self._transfer = transfer
         self._differences = differences
@@ -102,6 +105,8 @@ class Trash:
         retention, is_retained = self._differences.retention, partial(self._retain_text, row)
         if retention.taken_directory(row) is not None and is_retained():
             return True  # the saves of one user never end the retention of another's
+        if retention.is_retained(row) and self._transfer.paths.find(row.key) is None:
+            return True  # the store has no later checkpoint beside which it could stay
         if self._deleted.is_routine(row, is_retained=lambda: bool(is_retained())):
             return False
         # An empty directory that was removed by itself is a flag or a lock.
@@ -123,10 +128,12 @@ class Trash:
 
     def describe(self, row: StoredObject, copy: str = "") -> TrashEntry:
         """Returns the entry of a deleted file. Without *copy*, its object is still under its own key."""
-        group = self._differences.retention.group_of(row)
+        retention, deleted = self._differences.retention, self._deleted
+        group = retention.group_of(row)
+        at_ns = deleted.deleted_ns(row) if retention.is_retained(row) else deleted.lost_ns(row)
         return TrashEntry(
             row.key, copy or row.key, row.etag, row.size, row.mode, row.uid, row.gid, row.mtime_ns, row.at_ns,
-            self._deleted.deleted_ns(row), self._transfer.now_ns(), self._retain_text(row),
+            at_ns, self._transfer.now_ns(), self._retain_text(row),
             group.entry if group else "", group.series if group else "", bool(row.names),
         )  # fmt: skip
 

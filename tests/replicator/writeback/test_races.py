@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from fs.storage.base import HIDDEN
 from replicator.writeback.context import TransferSizes
 from tests.support.nodes.durable_node import DurableNode, contents, run
 from tests.support.nodes.memory_store import MemoryStore
@@ -29,7 +30,7 @@ def test_a_file_deleted_during_its_upload_leaves_no_object(tmp_path: Path) -> No
         node.transfer.may_commit = lambda: False
 
     def decide(call: Call, when: str) -> None:
-        if (call.operation, when) == ("put", "after"):
+        if (call.operation, call.key, when) == ("put", "f", "after"):
             trio.from_thread.run(delete)
 
     async def main() -> None:
@@ -67,7 +68,8 @@ def test_chmod_does_not_change_the_order_of_uploads(tmp_path: Path, store: Memor
         node.close()
 
     run(main)
-    assert [(change.operation, change.key) for change in store.history] == [
+    changes = [change for change in store.history if not change.key.startswith(HIDDEN)]
+    assert [(change.operation, change.key) for change in changes] == [
         ("put", "a"), ("put", "b"), ("copy", "a"), ("delete", "b"), ("delete", "a"),
     ]  # fmt: skip
 

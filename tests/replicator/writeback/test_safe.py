@@ -198,7 +198,7 @@ def test_retention_counts_saves_and_not_uploads(tmp_path, store):
         for step in range(4, 0, -1):
             await node.durable.persist(f"step_{step}")
             await until(lambda step=step: node.durable.is_saved(f"step_{step}"))
-        for step in range(1, 5):
+        for step in range(1, 4):
             await remove(node, f"step_{step}")
         await node.drained()
         assert has_steps(store, 3, 4)

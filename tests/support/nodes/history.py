@@ -23,6 +23,7 @@ from fs.checkpoints.saves import PATIENCE_NS
 from fs.policy.rules import Policy, Rule
 from fs.storage.base import HIDDEN, MANIFESTS, ObjectStore, StoreError
 from fs.storage.directory.directories import STAGING
+from fs.storage.trash import TRASH
 from fs.types import FH_INO_MASK, RENAME_EXCHANGE
 from replicator.writeback.change_notices import find_unrecorded
 from replicator.writeback.context import TransferSizes
@@ -91,7 +92,7 @@ class WatchedStore:
                     for one in move.names
                 )
                 history.note_change(name, *keys)
-            elif not (key.startswith(MANIFESTS) or STAGING in key):
+            elif not (key.startswith((MANIFESTS, TRASH)) or STAGING in key):
                 history.note_change(name, key)
             history.fail_at_random(f"the answer to {name} is lost")
             return result

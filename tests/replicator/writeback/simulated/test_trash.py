@@ -135,9 +135,38 @@ def test_a_restore_undoes_only_the_latest_deletion():
         await team.cluster.sleep(APART_S)
         await rm(team, RUN)
         assert (await team.node.ask("restore", RUN)).earlier == 2
+        with pytest.raises(CkptfsError, match="restored already"):
+            await team.node.ask("restore", RUN)
         assert steps_in(await team.files(), RUN) == [1, 2]
 
     play(story)
+
+
+def test_a_person_who_removes_an_older_checkpoint_can_undo_it():
+    async def story(team):
+        await train(team, 1, 2)
+        before = await team.files()
+        for _ in range(2):  # in a directory, a restored file is the same object as before
+            await rm(team, f"{RUN}/step_1")
+            await team.wait()
+            await team.node.ask("restore", f"{RUN}/step_1")
+        assert await team.files() == before
+
+    play(story, is_directory=True)
+
+
+@pytest.mark.xfail(strict=True, reason="the deletion does not reach the store while a save is open")
+def test_an_unfinished_save_is_no_successor_of_a_retained_one():
+    async def story(team):
+        await train(team, 20, 30)
+        await Process(team.node).begin(f"{RUN}/step_40/model.pt", weights(40))
+        await rm(team, f"{RUN}/step_30")
+        await team.cluster.sleep(120)
+        await team.replace_all()
+        assert 30 not in steps_in(await team.files(), RUN)
+        assert f"{RUN}/step_30" in await team.listed()
+
+    play(story, retain="all")
 
 
 def test_a_restore_neither_replaces_nor_mixes():
