@@ -35,7 +35,7 @@ current_run = ContextVar("run", default=Run())  # noqa: B039 (it is immutable)
 
 
 @dataclass(eq=False)
-class _Use:
+class _SlotUse:
     used_s: float = 0.0
     weight: float = 1.0
     held: int = 0
@@ -132,11 +132,11 @@ class _Ledger:
 
     def __init__(self) -> None:
         self.busy_runs = 0
-        self._uses: dict[str | None, _Use] = {}
+        self._uses: dict[str | None, _SlotUse] = {}
         self._now_s = 0.0
 
-    def of(self, name: str | None) -> _Use:
-        return self._uses.get(name) or self._uses.setdefault(name, _Use())
+    def of(self, name: str | None) -> _SlotUse:
+        return self._uses.get(name) or self._uses.setdefault(name, _SlotUse())
 
     def count(self) -> None:
         now_s = trio.current_time()

@@ -1,7 +1,9 @@
 """Decides when a job has made its last save, which no rule may thin out. A wrong guess costs only an upload."""
 
 import itertools
+from collections.abc import Callable, Iterator
 
+from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import Save
 from fs.checkpoints.saves import PATIENCE_NS
 from fs.writers.bursts import count_saves
@@ -14,17 +16,27 @@ NOTICED_NS = 2 * 10**9
 
 
 def has_finished(
-    book: SeriesBook, series: KeptSeries | None, changed_ns: int, now_ns: int, *, may_guess: bool
+    book: SeriesBook,
+    series: KeptSeries | None,
+    changed_ns: int,
+    now_ns: int,
+    *,
+    may_guess: bool,
+    has_lost_writer: Callable[[str], bool],
 ) -> bool:
     """Returns whether no further save of a series is expected, whether its job has ended well or not.
 
     *changed_ns*: a change of its files, which may begin a save that the keeper has not seen yet.
     *may_guess*: a long silence counts too, although the writers are not known to have ended.
+    *has_lost_writer*: whether the node that has written a key has left the cluster.
     """
 
-    def authors_of(save: Save) -> list[Writer]:
+    def sample_of(save: Save) -> Iterator[SavedFile]:
         weights = (file for file in save.written.values() if file.is_data)
-        return book.writers.authors(itertools.islice(weights, SAMPLED_FILES))
+        return itertools.islice(weights, SAMPLED_FILES)
+
+    def authors_of(save: Save) -> list[Writer]:
+        return book.writers.authors(sample_of(save))
 
     if series is None or not series.history.saves or series.needs_recovery:
         return False
@@ -32,6 +44,8 @@ def has_finished(
     quiet_ns = now_ns - max(saves[-1].last_ns, changed_ns)
     if quiet_ns < NOTICED_NS or saves[-1].listing.writing:
         return False
+    if any(map(has_lost_writer, (file.key for file in sample_of(saves[-1])))):
+        return True  # a lost node cannot record the end of its job
     pause_ns = saves[-1].last_ns - saves[-2].last_ns if saves[1:] else series.history.pause_ns
     overdue_ns = MISSED_SAVES * pause_ns
     authors = authors_of(saves[-1])

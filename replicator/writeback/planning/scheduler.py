@@ -236,8 +236,17 @@ class Schedule:
         kept = self.book.named(group.series) if group else self.book.series_of(key)
         has_no_deadline = numbered.persist.mode is PersistMode.NTH
         return has_finished(
-            self.book, kept, self._changed_ns(key), now_ns, may_guess=has_no_deadline
+            self.book,
+            kept,
+            self._changed_ns(key),
+            now_ns,
+            may_guess=has_no_deadline,
+            has_lost_writer=self._has_lost_writer,
         )
+
+    def _has_lost_writer(self, key: str) -> bool:
+        found = self.differences.at(key)
+        return bool(found and found.new and self.differences.has_lost_writer(found.new.attr))
 
     def forget(self, name: str) -> None:
         """Forgets which checkpoints of a removed series were chosen."""

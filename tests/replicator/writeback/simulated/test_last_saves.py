@@ -55,6 +55,21 @@ def test_the_last_save_of_a_job_is_uploaded(case):
     run(story, has_store=True, rules=rules, **({"cluster": ""} if site == "alone" else {}))
 
 
+def test_the_last_save_of_a_lost_node_is_uploaded():
+    async def story(cluster):
+        *_, node = [await cluster.add() for _ in range(3)]
+        job = Process(node)
+        for step in 1, 2, 3:
+            await job.write(f"run/step_{step}/model.pt", weights(step))
+            await cluster.sleep(10)
+        assert steps_in(cluster) == {1}
+        node.power_off()
+        await cluster.sleep(40)
+        assert steps_in(cluster) == {1, 3}
+
+    run(story, has_store=True, rules=[{"path": "run", "persist": "every 1h"}])
+
+
 def test_never_holds_after_the_end_of_a_job():
     async def story(cluster):
         job = Process(await cluster.add())
