@@ -60,8 +60,8 @@ class CacheOwner:
         """Returns whether a file will be uploaded, from a mount that may serve several runs."""
         return False
 
-    def is_in_checkpoint(self, key: str) -> bool:
-        """Returns whether a key belongs to a numbered checkpoint."""
+    def may_be_of_save(self, key: str) -> bool:
+        """Returns whether a key belongs to a numbered checkpoint, or would replace a known object."""
         return False
 
     def is_uploading(self) -> bool:

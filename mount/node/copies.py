@@ -342,8 +342,9 @@ class Copies(CacheOwner):
             return False
         return not self._uploads.schedule.is_excluded(key, ino)
 
-    def is_in_checkpoint(self, key: str) -> bool:
-        return self._uploads is not None and self._uploads.schedule.place(key)[1] is not None
+    def may_be_of_save(self, key: str) -> bool:
+        is_numbered = self._uploads is not None and self._uploads.schedule.place(key)[1] is not None
+        return is_numbered or self._core.objects.get(key) is not None
 
     def is_uploading(self) -> bool:
         if self._uploads is None:

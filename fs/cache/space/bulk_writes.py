@@ -2,13 +2,14 @@
 
 Invariants:
 - A *source* is the files of one user in one top-level directory. Only sources with a large part of the backlog wait.
-- Files of numbered checkpoints, logs and pointers never wait. Other weights do only if another source saves too.
+- A wait forces a cut, which would tear a save. So a source that shows any sign of saving never waits, and the others
+  only if there is such a source. Nor do logs, pointers and temporary names wait.
 - A file waits before its first byte, and only while uploads advance. So this causes no ENOSPC.
 - A source that waits makes room with its own uploaded files, and leaves the cached checkpoints of others alone.
 """
 
 import itertools
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 
 import trio
 
@@ -17,6 +18,7 @@ from fs.cache.options import CacheOwner
 from fs.cache.replica_reader import ReplicaIndex
 from fs.cache.space.eviction import LOOKUP_FILES, NOT_DURABLE, RESCAN_S, Evictor
 from fs.checkpoints.kinds import LOG, POINTER, Suffix, kind_of
+from fs.checkpoints.names import has_temporary, is_staged
 from fs.metadata.database import Index
 
 FULL_SHARE, RESUME_SHARE = 0.5, 0.4  # of the arena
@@ -38,7 +40,8 @@ class BulkWrites:
         self._owner = owner
         self._files = defaultdict[Source, dict[int, int]](dict)  # the size of each inode
         self._bytes = Counter[Source]()
-        self._savers: set[Source] = set()  # two are enough
+        self._savers: set[Source] = set()
+        self._recent_keys = OrderedDict[str, int]()  # the inode of each
         self._looking = defaultdict[Source, trio.Lock](trio.Lock)
 
     def source_of(self, ino: int, key: str) -> Source | None:
@@ -46,12 +49,16 @@ class BulkWrites:
         if not (self._owner.shares_uploads(key, ino) and (attr := self._index.attr(ino))):
             return None
         source = attr.uid, key[: key.find("/") + 1]
-        is_numbered = self._owner.is_in_checkpoint(key)
-        if is_numbered or Suffix.WRITTEN_WHOLE.fits(key):
-            if len(self._savers) < 2:
-                self._savers.add(source)
-            return None if is_numbered or len(self._savers) < 2 else source
-        return None if kind_of(key, may_point=True) in (LOG, POINTER) else source
+        if kind_of(key, may_point=True) in (LOG, POINTER):
+            return None
+        # A data set writes each name once. A job with fixed names overwrites them, or deletes them first.
+        is_repeated = attr.version or self._recent_keys.get(key, ino) != ino
+        if is_repeated or Suffix.WRITTEN_WHOLE.fits(key) or self._owner.may_be_of_save(key):
+            self._savers.add(source)
+        self._recent_keys[key] = ino
+        if len(self._recent_keys) > MAX_FILES:
+            self._recent_keys.popitem(last=False)
+        return None if source in self._savers or has_temporary(key) or is_staged(key) else source
 
     def note_closed(self, source: Source, ino: int, size_bytes: int) -> None:
         files = self._files[source]
@@ -71,10 +78,9 @@ class BulkWrites:
         return self._exceeds(source, room_bytes)
 
     async def wait(
-        self, source: Source, coming_bytes: int, arena_bytes: int, full_wait_s: float
+        self, source: Source, coming_bytes: int, arena_bytes: int, stall_s: float
     ) -> None:
-        """Returns when the backlog has shrunk, or has stopped shrinking. Beside a job, that takes *full_wait_s*."""
-        stall_s = full_wait_s if self._savers - {source} else min(STALL_S, full_wait_s)
+        """Returns when the backlog has shrunk, or uploads have stood still for *stall_s*."""
         async with self._looking[source]:
             advanced_s, hurry_s = trio.current_time(), 0.0
             while self._exceeds(source, RESUME_SHARE * arena_bytes - coming_bytes):
@@ -93,7 +99,8 @@ class BulkWrites:
     def _exceeds(self, source: Source, room_bytes: float) -> bool:
         own_bytes, total_bytes = self._bytes[source], self._bytes.total()
         is_large = own_bytes > 0 and 2 * own_bytes * len(self._bytes) >= total_bytes
-        return is_large and total_bytes > room_bytes
+        is_in_the_way = bool(self._savers) and source not in self._savers
+        return is_in_the_way and is_large and total_bytes > room_bytes
 
     async def _forget_durable(self, source: Source, *, evicts: bool = False) -> bool:
         """Looks at the next files of a source. Returns whether any of them no longer waits for its upload."""

@@ -22,7 +22,6 @@ import msgspec
 import xxhash
 
 from fs.errors import CkptfsError
-from fs.fair_limiter import Run
 from fs.storage.base import MAX_HALVINGS
 from fs.storage.checksums import DIGEST_BYTES, MAX_BLOCKS, MIN_BLOCK_BYTES
 from fs.types import InodeNumber
@@ -268,7 +267,7 @@ class FileOrder(msgspec.Struct, frozen=True):
     meta: dict[str, str] = {}
     stores_table: bool = False
     source: CopySource | None = None
-    run: Run = Run()
+    run: tuple[str | None, bool] = (None, False)  # a fs.fair_limiter.Run
 
     @property
     def id(self) -> int:

@@ -19,7 +19,7 @@ from typing import Protocol, cast
 import msgspec
 import trio
 
-from fs.fair_limiter import FairLimiter, current_run
+from fs.fair_limiter import FairLimiter, Run, current_run
 from fs.storage.base import (
     CopyingStore,
     ObjectChanged,
@@ -167,7 +167,7 @@ class FileUploader:
     # orders
 
     async def _run(self, job: _Job) -> None:
-        current_run.set(job.order.run)
+        current_run.set(Run(*job.order.run))
         with job.scope:
             try:
                 job.report.outcome, job.report.problem = await self._outcome_of(job)

@@ -442,3 +442,16 @@ def test_a_data_set_leaves_half_of_the_arena_to_saves(
     assert writers.codes() == [0, 0, 0]
     wait_until_durable(mount)
     assert all(is_whole(str(disk.path / "corpus" / shard.name), 4) for shard in shards)
+
+
+@pytest.mark.parametrize("place", ["model", "tmp-checkpoint-5"])
+def test_a_save_is_not_taken_for_a_data_set(
+    make_mount: MakeMount, disk: Disk, writers: Writers, place: str
+) -> None:
+    mount = small_mount(make_mount, disk)
+    shards = [mount.path / "run" / place / f"pytorch_model-{number}.bin" for number in range(6)]
+    assert writers.start("write", 1, mount.path / "other/step_0.pt", *shards).wait(DEADLINE_S) == 0
+    wait_until_durable(mount)
+    disk.go_offline()
+    assert writers.start("write", 10, *shards).wait(DEADLINE_S) == 0
+    disk.go_online()
