@@ -171,7 +171,7 @@ def test_a_renamed_private_directory_hides_what_it_leaves():
 async def stall_uploads(cluster, node):
     """Lets the round of "all" wait for the store, until its faults are cleared."""
     cluster.store.plan.fail("put", key="all/notes", times=-1)
-    await node.write("all/notes", b"")
+    await node.write("all/notes", b"", ALICE)  # that of another user would not hold up hers
     await cluster.sleep(1)
 
 
