@@ -224,11 +224,11 @@ def _shown_key(node: Node, key: str) -> str:
 
 
 async def _is_still_stored(node: Node, save: WholeSave | None) -> bool:
-    """Returns False if a check has shown that the store lacks a part of a safe save."""
+    """Returns False if a check, also one of an earlier keeper, has shown that the store lacks a part of a save."""
     uploads, damaged = node.uploads, {one.largest for one in _keeper(node).book.damaged.values()}
     if save is not None and save.files and save.largest().key in _keeper(node).book.half_copied:
         return False
-    if save is None or uploads is None or not (damaged or uploads.object_check.has_missed):
+    if save is None or uploads is None:
         return True
     carried = {key for key in save.carried if not is_index(key)}
 

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from fs.storage.base import StoreRefused
 from fs.types import Op
 from mount.monitoring import metrics
 from mount.node.elected import runs
@@ -233,3 +234,31 @@ def test_a_save_survives_if_the_table_says_so():
 @pytest.mark.parametrize("seed", range(2, 40))
 def test_a_save_survives_in_further_trials(seed):
     trial(seed)
+
+
+def test_a_new_keeper_knows_what_its_predecessor_has_missed_in_the_store(monkeypatch):
+    async def story(cluster):
+        members = await mounts(cluster, 3)
+        first = await cluster.elected()
+        writer = next(node for node in members if node is not first)
+        for step in (1, 2):
+            await save(writer, "run", LAYOUTS[0](step))
+            await writer.ask("wait")
+        await cluster.sleep(10)
+        put = cluster.store.put
+
+        def put_outside_run(key, *args, **options):
+            if key.startswith("run/"):
+                raise StoreRefused("quota exceeded")
+            return put(key, *args, **options)
+
+        monkeypatch.setattr(cluster.store, "put", put_outside_run)
+        cluster.store.delete("run/step_2/optimizer.pt")
+        await first.ask("status", confirms=True)
+        await cluster.sleep(10)
+        first.kill()
+        await cluster.sleep(5 * LEASE_S)
+        answer = await writer.ask("checkpoints", "run", timeout_s=0.0, with_tiers=True)
+        assert [kept.stored.key for kept in answer.kept] == [""]
+
+    run(story, has_store=True)
