@@ -148,6 +148,8 @@ async def _restore(
     )
     if skipped and all(one.is_directory for one in free):
         raise CkptfsError("newer files have its names; restore it beside them with --to")
+    if not to:
+        deleted.require_same_places(chosen, free)
     deleted.trash.restoring.update(chosen)
     try:
         if not to:

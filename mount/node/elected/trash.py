@@ -21,7 +21,7 @@ from fs.metadata.paths import directory_of
 from fs.policy.series import UploadAction
 from fs.storage.base import ABSENT, HIDDEN, KeyTaken, ObjectInfo, as_directory
 from fs.storage.nested_stores import prefixes_above
-from fs.storage.object_metadata import PREFIX, name_of_part, rights_as_metadata
+from fs.storage.object_metadata import PREFIX, key_part, name_of_part, rights_as_metadata
 from fs.storage.trash import TrashEntry, copy_object, upload_again
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
@@ -37,6 +37,7 @@ from replicator.writeback.transfer.trash import REQUESTS
 
 POLL_S, KEEPER_S = 0.1, 3.0
 SHOW_ATTEMPTS = 600
+OTHER_READERS = 0o055
 LISTED_NAMES = 20  # more deleted names of one directory share a line
 
 
@@ -185,6 +186,38 @@ class UserTrash:
         return checkpoints, others
 
     # restore
+
+    def require_same_places(self, deletion: list[TrashEntry], free: Iterable[TrashEntry]) -> None:
+        """Raises CkptfsError if a deleted directory has a successor to which some entries must not return."""
+        paths, book = self._transfer.paths, self._differences.book
+        checkpoints = {entry.checkpoint for entry in deletion}
+        # one entry of each directory and checkpoint
+        for entry in {(directory_of(one.key), one.checkpoint): one for one in free}.values():
+            for key in prefixes_above(directory_of(entry.key)):
+                former, now = self.former_directory(key, entry), paths.find(key)
+                if former is None or now is None:
+                    continue
+                if now.uid != former.uid or now.mode & ~former.mode & OTHER_READERS:
+                    text = "has another owner or more readers than the deleted directory"
+                    raise CkptfsError(f"{key} {text}; restore it elsewhere with --to")
+                group = book.group_of(entry.key)
+                if (
+                    group is None
+                    or key != directory_of(group.entry)
+                    or is_below(self._path, group.entry)
+                ):
+                    continue
+                children = self._transfer.index.children(now.ino, 0, -1)
+                keys = (
+                    key + key_part(one.name) + "/" * stat.S_ISDIR(one.attr.mode) for one in children
+                )
+                others = (
+                    one for one in map(book.group_of, keys) if one and one.series == group.series
+                )
+                numbers = [one.numbers for one in others if one.entry not in checkpoints]
+                if numbers and max(numbers) < group.numbers:
+                    text = f"has a new run, whose job would resume from {group.label}"
+                    raise CkptfsError(f"{key} {text}; restore it elsewhere with --to")
 
     async def require_copies(self, entries: list[TrashEntry]) -> dict[TrashEntry, ObjectInfo]:
         """Returns the objects of some entries. Only a directory may lack one."""

@@ -6,6 +6,7 @@ Invariants:
 - The times are those at which this node has seen the changes, so no two clocks are compared.
 """
 
+import itertools
 import os
 import stat
 import time
@@ -70,6 +71,14 @@ class DeletedFiles:
 
     def note_name(self, key: str, *, is_removed: bool) -> None:
         """Notes that a name has appeared or disappeared."""
+        early_ns = time.time_ns() - RUNNING_NS
+        while self._removing and next(iter(self._removing.values())) < early_ns:
+            del self._removing[next(iter(self._removing))]
+        # A removed directory matters only for the objects that were deleted before it.
+        for oldest in itertools.islice(self._seen.values(), 1):
+            early_ns = min(early_ns, oldest.at_ns - SECOND_NS)
+        while self._directories and next(iter(self._directories.values())).at_ns < early_ns:
+            del self._directories[next(iter(self._directories))]
         for directory in ("", *prefixes_above(directory_of(key))):
             if is_removed:
                 _remember(self._removing, directory, time.time_ns())
@@ -117,7 +126,9 @@ class DeletedFiles:
 
     def removed_directory(self, row: StoredObject) -> str:
         """Returns the topmost directory that was removed with a file, or later; "" if there is none."""
-        since_ns = self.deleted_ns(row) - SECOND_NS
+        # A directory may be examined just before its files, but not before their upload.
+        deleted_ns = self.deleted_ns(row)
+        since_ns = min(deleted_ns, max(deleted_ns - SECOND_NS, row.at_ns))
         for directory in prefixes_above(row.key):
             removal = self._directories.get(directory)
             if (removal and removal.at_ns >= since_ns) or self._paths.find(directory) is None:

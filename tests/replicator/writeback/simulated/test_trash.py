@@ -213,6 +213,22 @@ def test_only_the_owner_sees_restores_and_erases(is_directory):
     play(story, is_directory=is_directory)
 
 
+def test_no_file_returns_into_the_directory_of_another_user():
+    async def story(team):
+        await team.node.makedirs("mine", 0o700, ALICE)
+        await team.node.write("mine/notes.txt", b"secret", ALICE)
+        await team.wait()
+        await rm(team, "mine", op=ALICE)
+        await team.wait()
+        await team.node.makedirs("mine", 0o777, BOB)
+        for path in ("mine", "mine/notes.txt"):
+            with pytest.raises(CkptfsError, match="another owner"):
+                await team.node.ask("restore", path, ALICE.uid)
+        assert await team.files() == {}
+
+    play(story)
+
+
 @pytest.mark.parametrize(("retain", "stays"), [(None, False), ("30d", True), ("last 1", True)])
 def test_the_trash_expires_unless_a_rule_retains_it(retain, stays):
     async def story(team):
@@ -307,8 +323,11 @@ def test_a_slow_copy_delays_no_upload_and_revives_nothing(monkeypatch):
         team.cluster.store.plan.clear()
         await team.replace_all()
         assert steps_in(await team.files(), RUN) == [10]
-        await team.node.ask("restore", RUN)
-        assert (await team.files()).items() >= before.items()
+        with pytest.raises(CkptfsError, match="would resume from step_1"):
+            await team.node.ask("restore", RUN)
+        await team.node.ask("restore", RUN, to=b"runs/old")
+        copies = await team.files("runs/old/")
+        assert {key.replace("runs/old", RUN): file for key, file in copies.items()} == before
 
     play(story)
 
