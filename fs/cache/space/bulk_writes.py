@@ -25,6 +25,7 @@ FULL_SHARE, RESUME_SHARE = 0.5, 0.4  # of the arena
 STALL_S = 10.0
 HURRY_S = 1.0
 MAX_FILES = 50_000  # of a source; a further one is counted with the file before it
+MAX_REMEMBERED = 50_000
 Source = tuple[int, str]
 
 
@@ -40,7 +41,7 @@ class BulkWrites:
         self._owner = owner
         self._files = defaultdict[Source, dict[int, int]](dict)  # the size of each inode
         self._bytes = Counter[Source]()
-        self._savers: set[Source] = set()
+        self._savers = OrderedDict[Source, None]()
         self._recent_keys = OrderedDict[str, int]()  # the inode of each
         self._looking = defaultdict[Source, trio.Lock](trio.Lock)
 
@@ -54,10 +55,12 @@ class BulkWrites:
         # A data set writes each name once. A job with fixed names overwrites them, or deletes them first.
         is_repeated = attr.version or self._recent_keys.get(key, ino) != ino
         if is_repeated or Suffix.WRITTEN_WHOLE.fits(key) or self._owner.may_be_of_save(key):
-            self._savers.add(source)
+            self._savers[source] = None
+            self._savers.move_to_end(source)
         self._recent_keys[key] = ino
-        if len(self._recent_keys) > MAX_FILES:
-            self._recent_keys.popitem(last=False)
+        for recent in (self._savers, self._recent_keys):
+            if len(recent) > MAX_REMEMBERED:
+                recent.popitem(last=False)
         return None if source in self._savers or has_temporary(key) or is_staged(key) else source
 
     def note_closed(self, source: Source, ino: int, size_bytes: int) -> None:

@@ -42,7 +42,7 @@ def _remember[T](table: dict[str, T], key: str, value: T) -> None:
     table.pop(key, None)
     table[key] = value
     if len(table) > MAX_REMEMBERED:
-        for oldest in list(table)[: MAX_REMEMBERED // 10]:
+        for oldest in list(table)[: 1 + MAX_REMEMBERED // 10]:
             del table[oldest]
 
 

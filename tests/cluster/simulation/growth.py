@@ -54,6 +54,10 @@ LIMITS = (
             "replicator.cluster.names.name_reader.MAX_REMEMBERED",
             "replicator.cluster.names.listed_files.MAX_REMEMBERED",
             "replicator.replicas.placement.MAX_CACHED",
+            "fs.cache.space.bulk_writes.MAX_REMEMBERED",
+            "fs.fuse.hot_directories.MAX_DIRECTORIES",
+            "replicator.cluster.names.directory_rights.MAX_SERIES",
+            "replicator.writeback.planning.deleted_files.MAX_REMEMBERED",
         ),
         4,
     )
