@@ -222,6 +222,7 @@ def run_trial(case, *, is_traced=False):
             has_weather=True,
             rules=[{"path": "**", "persist": _persist(case)}] if speed.nth > 1 else [],
             read_timeout_s=60 + 3 * copy_s,  # a whole file is one block here
+            trash_s=60.0,  # so that it is empty before the search for leftovers
         )
 
 
