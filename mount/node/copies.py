@@ -357,7 +357,7 @@ class Copies(CacheOwner):
         with trio.move_on_after(STALL_S), contextlib.suppress(FsError):
             for key in self._core.paths.keys(ino):
                 if self.shares_uploads(key, ino):
-                    await self.persist(key)
+                    await self.persist(key, spares_saves=True)
 
     def uses_passthrough(self, ino: int) -> bool | None:
         return self._kernel.uses_passthrough(ino)
@@ -401,18 +401,18 @@ class Copies(CacheOwner):
 
     # for the vfs
 
-    async def persist(self, key: str) -> None:
+    async def persist(self, key: str, *, spares_saves: bool = False) -> None:
         """Uploads everything at or below a key, whatever the rules say. Raises FsError."""
         if self._publishing is not None:
             try:
                 path = b"/".join(map(name_of_part, key.split("/")))
-                await self._coordinator.require(PersistRequest(path))
+                await self._coordinator.require(PersistRequest(path, spares_saves))
             except NoSuchFile:
                 pass  # a new file that is still open has no version to upload, and other nodes do not know it
             except CommandError as error:
                 raise FsError(errno.EIO, str(error)) from None
         elif self._uploads is not None:
-            await self._uploads.durability.persist(key)
+            await self._uploads.durability.persist(key, spares_saves=spares_saves)
 
     async def share(self, ino: int) -> None:
         if self._cluster is not None:

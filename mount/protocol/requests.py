@@ -117,7 +117,9 @@ class JobEndRequest(Request[answers.DrainAnswer], tag="job_end"):
 
 
 class PersistRequest(PathRequest[answers.PersistAnswer], tag="persist"):
-    """Uploads files, whatever the rules say."""
+    """Uploads files, whatever the rules say. *spares_saves*: not if that could tear a stored save."""
+
+    spares_saves: bool = False
 
 
 class PolicyRequest(PathRequest[answers.PolicyAnswer], tag="policy"):

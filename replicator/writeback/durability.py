@@ -198,10 +198,18 @@ class Durable:
         }
         return UploadAction.SKIP in actions
 
-    async def persist(self, prefix: str) -> int:
-        """Uploads everything at or below a path, whatever the rules say. Returns the number of changes."""
+    async def persist(self, prefix: str, *, spares_saves: bool = False) -> int:
+        """Uploads everything at or below a path, whatever the rules say. Returns the number of changes.
+
+        *spares_saves*: does nothing while stored weights in the same unit are deleted or replaced.
+        """
         await self.differences.update()
-        keys = [found.key async for found in self.differences.below(prefix)]
+        changes = [found async for found in self.differences.below(prefix)]
+        units = {found.unit for found in changes}
+        async for found in in_slices(self.differences if spares_saves else ()):
+            if found.unit in units and found.old is not None and found.old.is_data:
+                return 0
+        keys = [found.key for found in changes]
         await self.publisher.force(keys)
         return len(keys)
 

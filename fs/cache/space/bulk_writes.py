@@ -2,8 +2,9 @@
 
 Invariants:
 - A *source* is the files of one user in one top-level directory. Only sources with a large part of the backlog wait.
-- A wait forces a cut, which would tear a save. So a source that shows any sign of saving never waits, and the others
-  only if there is such a source. Nor do logs, pointers and temporary names wait.
+- A source that shows any sign of saving never waits, and the others only if there is such a source. Nor do logs,
+  pointers and temporary names wait.
+- A wait forces a cut, unless that would delete or replace stored weights.
 - A file waits before its first byte, and only while uploads advance. So this causes no ENOSPC.
 - A source that waits makes room with its own uploaded files, and leaves the cached checkpoints of others alone.
 """

@@ -232,7 +232,7 @@ async def persist(node: Node, request: PersistRequest, job: Job) -> PersistAnswe
     await walk(node.vfs, request.path)
     durability.publisher.retry_now()
     if caller.get().is_manager:
-        changes = await durability.persist(key)
+        changes = await durability.persist(key, spares_saves=request.spares_saves)
     else:
         await own_files(node.vfs, request.path)
         keys = await _own_changes(durability, key)

@@ -1,6 +1,7 @@
 """Runs take turns: the copy of a data set delays the save of another user's run only a little."""
 
 import pickle
+from functools import partial
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ from tests.replicator.writeback.simulated.test_followers import stored
 from tests.support.tiers import mostly_long
 from tests.support.virtual.cluster import run
 from tests.support.virtual.timing import AmazonTiming
+from tests.support.virtual.writer import Process
 
 ALICE, BOB = Op(1000, 1000), Op(1001, 1001)
 PART_BYTES, SCALE = 16 << 10, 1 << 10  # a part stands for 16 MiB
@@ -86,3 +88,28 @@ def test_a_shared_directory_changes_with_all_its_runs(change):
         assert not (await node.umount()).timed_out
 
     run(story, has_store=True, cluster="")
+
+
+@pytest.mark.parametrize("has_old_save", [True, False], ids=["save", "data set"])
+def test_a_held_writer_hurries_only_uploads_that_replace_no_weights(has_old_save):
+    async def story(cluster):
+        elected, node = await cluster.add(), await cluster.add()
+        keys = [f"run/model/shard-{number}.bin" for number in range(3)]
+        old, new, job = b"a" * 70_000, b"b" * 70_000, Process(node)
+        if has_old_save:
+            earlier = Process(elected)
+            for key in keys:
+                await earlier.write(key, old)
+            await earlier.exit()
+            await elected.ask("wait")
+            for key in keys:
+                await node.remove(key)
+        await job.write(keys[0], new)
+        await job.open(keys[1])
+        await node._call(partial(node.parts.copies.hurry_upload, (await node.stat(keys[0])).ino))
+        await cluster.sleep(5)
+        store = cluster.store
+        found = [store.read(key, len(old))[0][:1] for key in keys if key in store._objects]
+        assert found == ([b"a"] * 3 if has_old_save else [b"b"])
+
+    run(story, has_store=True)
