@@ -80,7 +80,9 @@ def test_an_early_copy_becomes_the_closed_file(nodes, tmp_path, lane):
 
 
 def test_only_a_reader_of_whole_files_fetches_in_open(nodes):
-    a, b = (nodes.add(name, "--replicas", "0") for name in "ab")
+    a = nodes.add("a", "--replicas", "0")
+    # readahead alone fetches no file of over a quarter of the arena in its open
+    b = nodes.add("b", "--replicas", "0", size="170MiB")
     for name in ("a.whole", "b.whole", "a.slice", "b.slice"):
         (a.path / name).write_bytes(DATA)
     for number, name in enumerate(("a.slice", "b.slice"), 1):

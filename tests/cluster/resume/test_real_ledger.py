@@ -2,6 +2,8 @@
 
 import os
 import random
+import re
+import shutil
 import signal
 import subprocess
 
@@ -97,6 +99,15 @@ def test_no_real_failure_undoes_the_work_of_users(nodes, tmp_path, request, faul
     for user in (*users, job):
         user.shell.end(signal.SIGKILL)
     other.cli("latest", str(other.path), check=False)  # waits for the recoveries of all series
-    wait_until(lambda: not (other.path / "job/run/step_3").exists(), "the recovery of the job")
+    broken = other.path / "job/run/step_3"
+
+    def is_refused():
+        """A process of the same user may happen to save in step with the job, and dies with it."""
+        logs = "".join(node.log(1 << 20) for node in site.nodes.values())
+        return re.search("the last save in job/run/step_3/ stays: .* in step with it", logs)
+
+    wait_until(lambda: not broken.exists() or is_refused(), "the recovery of the job")
+    if stays := broken.exists():
+        shutil.rmtree(broken)
     assert tree_of(other.path) == files
-    assert other.status()["checkpoints"]["recoveries"] == 1
+    assert other.status()["checkpoints"]["recoveries"] == (not stays)
