@@ -473,6 +473,7 @@ class SeriesBook:
         self.notes = KeeperNotes()
         self.torn: set[VersionId] = set()  # weights of undone saves that no program can load
         self.noted: dict[InodeNumber, bool] = {}
+        self.rejected: set[InodeNumber] = set()  # see evidence.removals.was_rejected
         self.checks_manifests = False  # replicator.writeback.others.checkpoint_check runs
         self.unchecked: set[KeptSeries] = set()  # they wait for that
         self.damaged: dict[str, DamagedSave] = {}  # by series
@@ -518,7 +519,7 @@ class SeriesBook:
         self.is_open = self.has_followed = False
         for table in (self.series, self.noted, self.torn, self._kept, self._watching):
             table.clear()
-        self.unchecked, self.damaged = set(), {}
+        self.unchecked, self.rejected, self.damaged = set(), set(), {}
         self.writers.take_over(KnownWriters())
 
     # names

@@ -41,7 +41,12 @@ from replicator.saves.evidence.late_parts import late_part, may_have_more_ranks
 from replicator.saves.evidence.listing import SeriesReader
 from replicator.saves.evidence.partial_copies import mixed_saves
 from replicator.saves.evidence.parts import learn_parts, older_part
-from replicator.saves.evidence.removals import pruned_saves, released_locks, was_removed
+from replicator.saves.evidence.removals import (
+    pruned_saves,
+    released_locks,
+    was_rejected,
+    was_removed,
+)
 from replicator.saves.evidence.silent_ranks import SilentRanks
 from replicator.saves.evidence.undoing import LastSaves
 from replicator.saves.evidence.unfilled import UnfilledFiles
@@ -350,6 +355,12 @@ class Reviewer:
                 label == tier.safe.label or save.saved_ns > tier.safe.saved_ns
                 for label, save in history.current.items()
             )
+            if tier.safe and was_rejected(tier.safe, series, self._book, self._names):
+                has_newer = False  # the one before it is safe again
+                if tier.safe == record.store.safe:
+                    self._book.rejected |= {
+                        one.ino for one in (*tier.safe.files, *tier.safe.directories)
+                    }
             tier = TierRecord(tier.safe, tier.target and self.available(tier.target))
             return partial(choose_target, tier, complete, has_newer=has_newer)
 

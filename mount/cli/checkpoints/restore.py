@@ -71,9 +71,8 @@ def restore(path: str, new_path: str | None, erase: bool, as_json: bool) -> None
     say(f"{destination}: {'erased' if erase else 'restored'} {files} ({size})")
     if answer.skipped:
         files = count_text(answer.skipped, "file")
-        say(
-            f"left out {files}, whose names or checkpoints were saved again; restore them with --to"
-        )
+        reason = "saved again (restore them with --to), or owned by others (ask root)"
+        say(f"left out {files}: {reason}")
     if answer.earlier:
         say(
             f"left out {count_text(answer.earlier, 'file')} of earlier deletions; see `ckptfs ls --store`"

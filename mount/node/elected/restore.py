@@ -173,7 +173,7 @@ async def _restore(
 async def _free_keys(
     node: Node, deleted: UserTrash, keys: dict[TrashEntry, str]
 ) -> dict[TrashEntry, str]:
-    """Returns the entries that can return. Raises Denied unless they are the caller's, who could create them."""
+    """Returns the entries that can return. Raises Denied unless the caller owns some, and could create them."""
     free, taken, objects = {}, set[str](), node.core.objects
     async for entry, key in in_slices(keys.items()):
         has_row = key != entry.copy and not entry.is_directory and objects.get(key) is not None
@@ -186,9 +186,13 @@ async def _free_keys(
     }
     own = {entry async for entry in in_slices(free) if deleted.is_own(entry)}
     above = {key async for entry in in_slices(own) for key in prefixes_above(entry.key)}
-    async for entry, key in in_slices(free.items()):
+    has_files = any(not entry.is_directory for entry in own)
+    async for entry, key in in_slices(list(free.items())):
         if entry not in own and entry.key not in above:
-            require_own(NOBODY)
+            if entry.checkpoint or entry.is_directory or not has_files:
+                require_own(NOBODY)
+            del free[entry]  # a colleague's eval.json stays in the trash
+            continue
         if folder_owner(key) != entry.uid:  # else ckptfs has moved it there
             require_writable_place(node.vfs.index, key)
     return free

@@ -45,6 +45,33 @@ def _has_left_results(series: KeptSeries, book: SeriesBook, names: Names) -> boo
     return _has_gone_on(max(deletions, key=lambda one: one.began_ns), series, book, 0)
 
 
+def was_rejected(safe: WholeSave, series: KeptSeries, book: SeriesBook, names: Names) -> bool:
+    """Returns whether a user has removed step_30/ while the job was writing step_40/, which is still open."""
+    saves, now_ns = series.history.current, names.now_ns()
+    later = [save for save in saves.values() if save.saved_ns > safe.saved_ns]
+    if (
+        safe.label in saves
+        or not later
+        or any(save.checkpoint or not save.listing.writing for save in later)
+    ):
+        return False
+    weights = [file for file in safe.files if file.is_data][-SAMPLED_FILES:]
+    authors = book.writers.authors(weights)
+    opened = [one for save in later for one in save.listing.writing]
+    files = filter(None, (names.find(one.key) for one in opened))
+    writes = filter(None, (book.writers.last_write(file.ino) for file in files))
+    opened_ns = min([one.since_ns for one in opened] + [write.began_ns for write in writes])
+    for file in weights:
+        deleter = book.writers.deleter_of(file.ino)
+        if deleter is None or not deleter.ended_ns or deleter.born_ns < opened_ns:
+            return False
+        if deleter.parent is not None and any(one.parent == deleter.parent for one in authors):
+            return False  # the script of one rank rotates while another rank is saving
+        if not _is_user(deleter, authors, book, now_ns):
+            return False
+    return bool(authors) and not safe.habit.deletes_first
+
+
 def pruned_saves(series: KeptSeries, book: SeriesBook, now_ns: int) -> list[Save]:
     """Returns the newest save if a user has removed some of its files, such as optim.pt."""
     if not series.history.saves:

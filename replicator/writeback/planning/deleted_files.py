@@ -1,7 +1,8 @@
 """Remembers when stored files were deleted, and tells the routine deletions of a job from all others.
 
 Invariants:
-- A checkpoint was *rotated* only if its run has not been removed since, and still has a later one of the same user.
+- A checkpoint was *rotated* only if its run has not been removed since, and still has a later one of the same user; or
+  if the store had a later safe one, and the run was removed by another deletion.
 - In doubt, a deletion is no routine. That costs a copy in the trash, and the opposite would cost the file.
 - The times are those at which this node has seen the changes, so no two clocks are compared.
 """
@@ -24,6 +25,7 @@ from fs.storage.object_metadata import key_part
 from fs.types import ROOT_INO, Attr
 from fs.writers.writes import Write, Writer, role_in_job
 from replicator.saves.book import SeriesBook
+from replicator.writeback.planning.trash_contents import PAUSE_NS
 
 MAX_REMEMBERED = 200_000
 SECOND_NS = 10**9
@@ -36,6 +38,7 @@ _Series = tuple[str, str, int, bool]  # directory, name, owner, and whether only
 class _Deletion(NamedTuple):
     ino: int
     at_ns: int
+    is_replaced: bool = False  # it was rotated, and a later checkpoint was safe in the store
 
 
 def _remember[T](table: dict[str, T], key: str, value: T) -> None:
@@ -103,6 +106,11 @@ class DeletedFiles:
                 _remember(self._seen, key, _Deletion(old.ino, self._last_ns))
                 if key.endswith("/"):
                     _remember(self._directories, key, self._seen[key])
+
+    def note_replaced(self, row: StoredObject, group: Group) -> None:
+        """Notes that a deleted checkpoint stays although the store has a later safe one: final.pt may rely on it."""
+        if self.is_deleted(row) and self._is_by_rotation(row, group):
+            self._seen[row.key] = self._seen[row.key]._replace(is_replaced=True)
 
     # answers
 
@@ -188,7 +196,10 @@ class DeletedFiles:
         key, group = row.key, self._book.group_of(row.key)
         removed = self.removed_directory(row)
         if group is not None and self.has_lost_run(row, group):
-            return False  # rm -r run
+            seen, removal = self._seen.get(key), self._directories.get(removed)  # rm -r run
+            return bool(
+                seen and removal and seen.is_replaced and removal.at_ns - seen.at_ns > PAUSE_NS
+            )
         if removed and self._paths.find(removed) is not None:
             return self._is_saved_over(removed)  # rm -r ckpt; mkdir ckpt
         if not removed and self._paths.find(key) is not None:
@@ -196,8 +207,7 @@ class DeletedFiles:
         if is_staged(removed or key):
             return True  # last.pt.tmp, or step_5.tmp/
         if group is not None:
-            is_rotated = not self._is_filled(group.entry) and self.is_rotated(row, group)
-            if is_rotated and not self._is_by_person(row, directory_of(group.entry)):
+            if self._is_by_rotation(row, group):
                 return True  # step_1/ beside step_2/
         elif not removed and stat.S_ISREG(row.mode):
             if database := database_of(os.fsencode(key)):
@@ -208,6 +218,10 @@ class DeletedFiles:
                 return True  # STOP, or the job's RUNNING.txt
         # best_0.91.pt after best_0.93.pt, or the names of a series that ckptfs has yet to learn
         return row.is_data and self._was_saved_again(row, removed) and not is_retained()
+
+    def _is_by_rotation(self, row: StoredObject, group: Group) -> bool:
+        is_rotated = not self._is_filled(group.entry) and self.is_rotated(row, group)
+        return is_rotated and not self._is_by_person(row, directory_of(group.entry))
 
     def _is_by_person(self, row: StoredObject, home: str) -> bool:
         """Returns whether the record shows that a file was deleted by no part of a job that saves in *home*."""

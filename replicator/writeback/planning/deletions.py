@@ -2,6 +2,7 @@
 
 Invariants:
 - A deletion goes early if a published cut had it, and only the keeper has kept the object until then.
+- So does a checkpoint that a user has removed while the next save is open, once the keeper has let it go.
 - The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of
   numbered weights that were written beside it before its deletion. It then gets a spare key.
 - Nor can it keep a fixed name beside newer weights of that save, or a small file such as a lock beside a later fsync.
@@ -177,13 +178,17 @@ class EarlyDeletions:
 
     def may_be_due(self, units: AbstractSet[str]) -> bool:
         """Returns whether there is anything to look at. *units*: those with a round."""
-        if self.replaced or not units.isdisjoint(self._overdue):
+        if self.replaced or self._schedule.book.rejected or not units.isdisjoint(self._overdue):
             return True
         return bool(units) and (self._differences.count(SPARE) > 0 or self._transfer.is_full())
 
     async def find(self, units: Iterable[str]) -> dict[str, Difference]:
         """Returns the early deletions of some units, whose rounds are busy."""
         transfer, differences = self._transfer, self._differences
+        while self._schedule.book.rejected:
+            ino = transfer.index.node_ids.node(self._schedule.book.rejected.pop())
+            for row in transfer.objects.of(ino):
+                self._overdue.setdefault(differences.unit_of(row.key), set()).add(row.ino)
         if not (units := set(units)):
             return {}
         if transfer.is_full():

@@ -132,7 +132,14 @@ class Retention:
             return False
         if self._has_rule(found, group) and self._is_superseded(found, group):
             return True
-        return self._book.spares(found.key, version) and not self._is_former_link(found)
+        if not self._book.spares(found.key, version) or self._is_former_link(found):
+            return False
+        series = self._book.named(group.series)
+        if series is None or version in series.kept or not self._has_later_safe(group):
+            return True
+        # Only final.pt needs step_20/, which was written with it. A new mount must not show that after the job's end.
+        self.deleted.note_replaced(found, group)
+        return not series.is_bare
 
     def _is_former_link(self, found: StoredObject) -> bool:
         """Returns whether the keeper needs step_1/base.bin only under the name of its hard link, step_2/base.bin."""
@@ -152,11 +159,13 @@ class Retention:
         if self.deleted.is_rotated(found, group, in_store=True):
             return True
         # The job deletes its only checkpoint before it saves the next. The keeper has that one meanwhile.
+        return self._has_later_safe(group) and not self.deleted.has_lost_run(found, group)
+
+    def _has_later_safe(self, group: Group) -> bool:
         series = self._book.named(group.series)
         safe = series and series.record.store.safe
         newest = self._book.group_of(safe.files[0].key) if safe and safe.files else None
-        is_later = newest is not None and newest.numbers > group.numbers
-        return is_later and not self.deleted.has_lost_run(found, group)
+        return newest is not None and newest.numbers > group.numbers
 
     def note_removal(self, key: str) -> None:
         """Notes that a file has lost its name."""

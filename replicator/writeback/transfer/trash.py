@@ -77,6 +77,7 @@ class Trash:
         self._records: dict[str, list[TrashEntry]] = {}
         self._entries: dict[Original, TrashEntry] = {}
         self._directories: set[str] = set()  # above the entries
+        self._removals: dict[str, TrashEntry] = {}  # the latest entry of each directory
         self._settled: set[Original] = set()  # they have a copy, or are to have none
         self._is_loaded = False
         self._can_give_room = True
@@ -131,11 +132,25 @@ class Trash:
         retention, deleted = self._differences.retention, self._deleted
         group = retention.group_of(row)
         at_ns = deleted.deleted_ns(row) if retention.is_retained(row) else deleted.lost_ns(row)
+        at_ns = min([at_ns, *(one.deleted_ns for one in self._removals_above(row))])
         return TrashEntry(
             row.key, copy or row.key, row.etag, row.size, row.mode, row.uid, row.gid, row.mtime_ns, row.at_ns,
             at_ns, self._transfer.now_ns(), self._retain_text(row),
             group.entry if group else "", group.series if group else "", bool(row.names),
         )  # fmt: skip
+
+    def _removals_above(self, row: StoredObject) -> Iterator[TrashEntry]:
+        """Yields the entries of the directories with which a file was removed.
+
+        A worker that takes over in the middle of `rm -r run` notices the rest only seconds later.
+        """
+        removed = self._deleted.removed_directory(row) if self._removals else ""
+        for key in prefixes_above(row.key) if removed else ():
+            entry, now = self._removals.get(key), self._transfer.objects.get(key)
+            if entry is None or not key.startswith(removed) or entry.trashed_ns < row.at_ns:
+                continue
+            if now is None or original_of(now) == original_of(entry):
+                yield entry
 
     # deletions
 
@@ -188,6 +203,9 @@ class Trash:
             self._records.setdefault(entry.record_key, []).append(entry)
             self._entries[original_of(entry)] = entry
             self._directories.update(prefixes_above(directory_of(entry.key)))
+            if entry.is_directory:
+                known = self._removals.get(entry.key, entry)
+                self._removals[entry.key] = max(entry, known, key=lambda one: one.trashed_ns)
         self._can_give_room = True
 
     async def copy(self, entry: TrashEntry) -> None:
@@ -305,6 +323,8 @@ class Trash:
                     del self._records[key]
                 for entry in erased:
                     self._entries.pop(original_of(entry), None)
+                    if self._removals.get(entry.key) == entry:
+                        del self._removals[entry.key]
 
     # expiry
 
@@ -312,6 +332,7 @@ class Trash:
         """Forgets the records: another node may have published meanwhile."""
         for table in (self._records, self._entries, self._settled, self.copying, self.intended):
             table.clear()
+        self._removals.clear()
         self._is_loaded, self._early_records = False, 0
         self._due_s = trio.current_time() + self._period_s
 

@@ -62,6 +62,11 @@ def test_random_stories_lose_and_revive_nothing(seed, is_directory):
     play_seed(seed, is_directory=is_directory)
 
 
+@pytest.mark.parametrize(("seed", "is_directory"), [(116, False), (207, True)])
+def test_a_new_publisher_does_not_divide_a_deletion(seed, is_directory):
+    play_seed(seed, is_directory=is_directory)
+
+
 @STORES
 def test_a_deleted_run_returns_whole(is_directory):
     async def story(team):
@@ -155,18 +160,91 @@ def test_a_person_who_removes_an_older_checkpoint_can_undo_it():
     play(story, is_directory=True)
 
 
-@pytest.mark.xfail(strict=True, reason="the deletion does not reach the store while a save is open")
-def test_an_unfinished_save_is_no_successor_of_a_retained_one():
+@pytest.mark.parametrize(("retain", "nodes"), [(None, 1), ("all", 1), (None, 2)])
+def test_a_checkpoint_removed_during_the_next_save_stays_away(retain, nodes):
     async def story(team):
         await train(team, 20, 30)
         await Process(team.node).begin(f"{RUN}/step_40/model.pt", weights(40))
         await rm(team, f"{RUN}/step_30")
         await team.cluster.sleep(120)
         await team.replace_all()
-        assert 30 not in steps_in(await team.files(), RUN)
+        assert steps_in(await team.files(), RUN) == [20]
         assert f"{RUN}/step_30" in await team.listed()
 
-    play(story, retain="all")
+    play(story, retain=retain, nodes=nodes)
+
+
+@pytest.mark.parametrize("deleter", ["the job", "its script", "rm before the save"])
+def test_a_checkpoint_that_makes_room_for_the_next_one_returns(deleter):
+    async def story(team):
+        script = Process(team.node) if deleter == "its script" else None
+        job = Process(team.node, script)
+        for step in (20, 30):
+            await job.write(f"{RUN}/step_{step}/model.pt", weights(step))
+            await job.write(f"{RUN}/step_{step}/_SUCCESS", b"")
+            await team.wait()
+        if deleter == "rm before the save":
+            await rm(team, f"{RUN}/step_30")
+        await job.begin(f"{RUN}/step_40/model.pt", weights(40))
+        if deleter != "rm before the save":
+            process = Process(team.node, script) if script else job
+            await process.remove(f"{RUN}/step_30")
+            if script:
+                await process.exit()
+        await team.cluster.sleep(120)
+        await team.replace_all()
+        assert steps_in(await team.files(), RUN) == [20, 30]
+
+    play(story)
+
+
+@pytest.mark.parametrize("end", ["new nodes", "rm -r"])
+def test_a_rotated_save_of_a_final_model_stays_deleted(end):
+    async def story(team):
+        job = Process(team.node)
+        for step in (10, 20):
+            await job.write(f"{RUN}/step_{step}/model.pt", weights(step))
+            await job.write(f"{RUN}/step_{step}/_SUCCESS", b"")
+            await team.wait()
+        await job.write(f"{RUN}/final.safetensors", weights(21))
+        await job.exit()
+        await team.wait()
+        await team.cluster.sleep(APART_S)
+        job = Process(team.node)
+        await job.write(f"{RUN}/step_30/model.pt", weights(30))
+        await job.write(f"{RUN}/step_30/_SUCCESS", b"")
+        await team.wait()
+        await job.remove(f"{RUN}/step_20")
+        if end == "new nodes":
+            await job.exit()
+            await team.wait()
+            await team.replace_all()
+        else:  # the job still runs, so the keeper holds step_20
+            await team.cluster.sleep(APART_S)
+            await rm(team, RUN)
+            await job.exit()
+            await team.wait()
+            await team.node.ask("restore", RUN)
+        assert steps_in(await team.files(), RUN) == [10, 30]
+
+    play(story)
+
+
+def test_the_file_of_a_colleague_stays_in_the_trash():
+    async def story(team):
+        node = team.node
+        await node.makedirs("a", 0o777, ALICE)
+        await node.write("a/model.pt", weights(1), ALICE)
+        await node.write("a/eval.json", b"{}", BOB)
+        await team.wait()
+        before = await team.files()
+        await rm(team, "a", op=ALICE)
+        answer = await node.ask("restore", "a", ALICE.uid)
+        assert (answer.files, answer.skipped, [*await team.files()]) == (1, 1, ["a/model.pt"])
+        await node.ask("restore", "a")
+        assert await team.files() == before
+
+    play(story)
 
 
 def test_a_restore_neither_replaces_nor_mixes():

@@ -113,9 +113,12 @@ def play(story, *, nodes=1, is_directory=False, retain=None, seed=0, is_traced=T
 class Story:
     """*live*: the files of the mount. *deletions*: their paths and files, from the earliest."""
 
+    checked_steps = 0  # of all stories
+
     def __init__(self, team, rng, retain):
         self.team, self.rng, self.retain = team, rng, retain
         self.live, self.deletions, self.rotated = {}, [], {}
+        self.interrupted = []  # the deletions that a new publisher has finished
 
     def say(self, *words):
         self.team.cluster.trace("STORY", *words)
@@ -192,6 +195,7 @@ class Story:
         await team.cluster.sleep(APART_S)
         team.cluster.on_store_request = lambda: None
         if not victim.is_alive:
+            self.interrupted.append(self.deletions[-1])
             await victim.worker.ended.wait()
             await victim.mount()
             if team.count > 1:
@@ -213,16 +217,29 @@ class Story:
         if await node.stat(path) is None and await node.stat(path.rpartition("/")[0]):
             self.say("restore", path)
             await node.ask("restore", path, op.uid)
-            self.live |= files
+            self.live |= files | await self.retained_with(deletion, path)
             self.deletions.remove(deletion)
         else:
             self.say("restore", path, "to copy")
             await node.ask("restore", path, op.uid, to=b"copy")
             copies = {"copy" + key.removeprefix(path): file for key, file in files.items()}
+            copies |= await self.retained_with(deletion, "copy")
             assert await self.team.files() == self.live | copies
             await node.remove("copy")
             await node.ask("restore", "copy", op.uid, erases=True)
         await self.team.wait()
+
+    async def retained_with(self, deletion, top):
+        """Returns the older checkpoints of a rule below *top*. A new publisher does not know when they were rotated."""
+        path, files = deletion
+        if not (self.retain and deletion in self.interrupted):
+            return {}
+        return {
+            key: file
+            for key, file in below(await self.team.files(), top).items()
+            if self.rotated.get(old := path + key.removeprefix(top)) == file
+            and steps_in({old: 0}, path) < steps_in(files, path)[-1:]
+        }
 
     async def erase(self, top):
         self.say("erase", top)
@@ -254,6 +271,7 @@ class Story:
             found = await self.team.files()
             assert found.keys() == self.live.keys(), (act.__name__, found.keys() ^ self.live.keys())
             assert found == self.live, act.__name__
+            Story.checked_steps += 1
             if not self.retain:
                 self.check_rotation_is_free()
 
@@ -280,5 +298,5 @@ if __name__ == "__main__":
         except Exception:
             failed.append(seed)
             print(f"seed {seed}:", traceback.format_exc(-3)[-900:], flush=True)
-    print(f"{len(seeds)} rounds; failed: {failed}")
+    print(f"{len(seeds)} rounds, {Story.checked_steps} checked steps; failed: {failed}")
     sys.exit(bool(failed))
