@@ -135,10 +135,11 @@ class Retention:
         if not self._book.spares(found.key, version) or self._is_former_link(found):
             return False
         series = self._book.named(group.series)
-        if series is None or version in series.kept or not self._has_later_safe(group):
+        if series is None or version in series.kept or not series.record.store.safe:
             return True
         # Only final.pt needs step_20/, which was written with it. A new mount must not show that after the job's end.
-        self.deleted.note_replaced(found, group)
+        if self._has_later_safe(group):
+            self.deleted.note_replaced(found, group)
         return not series.is_bare
 
     def _is_former_link(self, found: StoredObject) -> bool:

@@ -67,6 +67,26 @@ def test_a_new_publisher_does_not_divide_a_deletion(seed, is_directory):
     play_seed(seed, is_directory=is_directory)
 
 
+COMPANION = "a rotated save stays for final.safetensors if its series changes just after a wait"
+ROTATED = "retained checkpoints in the trash count as a deletion at the time of their rotation"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("seed", "is_directory"),
+    [
+        (140, False),
+        (154, False),
+        (202, True),
+        (1032, False),
+        pytest.param(1055, False, marks=pytest.mark.xfail(strict=True, reason=COMPANION)),
+        pytest.param(2060, True, marks=pytest.mark.xfail(strict=True, reason=ROTATED)),
+    ],
+)
+def test_stories_that_have_found_faults(seed, is_directory):
+    play_seed(seed, is_directory=is_directory)
+
+
 @STORES
 def test_a_deleted_run_returns_whole(is_directory):
     async def story(team):
