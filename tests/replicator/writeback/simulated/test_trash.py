@@ -62,9 +62,8 @@ def test_random_stories_lose_and_revive_nothing(seed, is_directory):
     play_seed(seed, is_directory=is_directory)
 
 
-@pytest.mark.parametrize(("seed", "is_directory"), [(116, False), (207, True)])
-def test_a_new_publisher_does_not_divide_a_deletion(seed, is_directory):
-    play_seed(seed, is_directory=is_directory)
+def test_a_new_publisher_does_not_divide_a_deletion():
+    play_seed(116, is_directory=False)
 
 
 COMPANION = "a rotated save stays for final.safetensors if its series changes just after a wait"
@@ -78,6 +77,7 @@ ROTATED = "retained checkpoints in the trash count as a deletion at the time of 
         (140, False),
         (154, False),
         (202, True),
+        (207, True),
         (1032, False),
         pytest.param(1055, False, marks=pytest.mark.xfail(strict=True, reason=COMPANION)),
         pytest.param(2060, True, marks=pytest.mark.xfail(strict=True, reason=ROTATED)),
