@@ -78,6 +78,10 @@ For each file, the first rule whose `path` matches applies. `ckptfs policy PATH`
 """
 
 _CLUSTER_RULES = """
+`retain` keeps and counts only checkpoints that have reached the store. One that the job deletes before its upload,
+or that `persist` skips, does not count. So `retain = "every 10th"` keeps each tenth *uploaded* checkpoint, whatever
+its number. To keep exact steps, let the job run `ckptfs wait` before it deletes a checkpoint.
+
 ## Rules in a cluster
 
 A cluster keeps one set of rules in etcd, relative to the mount. A node that brings other rules applies those of the

@@ -453,7 +453,7 @@ def test_scrubbing_slows_down_during_transfers(ram: Path) -> None:
         for busy in (False, True):
             scrubber = node.scrubber_at(160 * MIB)
             if busy:
-                node.transfer.caller.limiter.acquire_on_behalf_of_nowait("an upload")
+                await node.transfer.caller.limiter.acquire_on_behalf_of("an upload")
             began_s = trio.current_time()
             await scrubber._scrub(ino, scrubber._limit_rate)
             least_s[busy] = trio.current_time() - began_s
