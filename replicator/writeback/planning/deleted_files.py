@@ -233,7 +233,8 @@ class DeletedFiles:
             # a script runs `rm` after each save, or a driver such as Ray's rotates for its workers
             is_sibling = deleter.parent is not None and saver.parent == deleter.parent
             is_next = is_sibling and not 0 < saver.ended_ns < deleter.born_ns - SCRIPT_NS
-            is_near = is_next or not (saver.ended_ns or deleter.ended_ns)
+            is_child = saver.parent == deleter.id  # of `rsync --delete`
+            is_near = is_next or is_child or not (saver.ended_ns or deleter.ended_ns)
             if is_near and any(one.is_data and one.key.startswith(home) for one in saver.writes):
                 return False
         return True
