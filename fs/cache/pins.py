@@ -1,7 +1,7 @@
 """Keeps versions of files, even if the files are overwritten or deleted.
 
 A *held* version is part of a safe checkpoint or a target (replicator.saves), or is open on another node
-(replicator.cluster.names.remote_readers). A *pin* lasts for one upload.
+(replicator.cluster.names.old_versions.remote_readers). A *pin* lasts for one upload.
 
 Invariants:
 - A held version is a hard link to a backing file, `held/<inode number>-<version>`. It takes no memory of its own while

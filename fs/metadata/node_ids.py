@@ -1,6 +1,6 @@
 """Translates between inode numbers and node ids, the numbers by which the kernel knows inodes.
 
-They differ only in a cluster, and only for some inodes (replicator.cluster.names.inodes). An inode can have several
+They differ only in a cluster, and only for some inodes (names.cache.inodes). An inode can have several
 node ids, one of which is current.
 
 - Node ids (`int`) are valid on one node: `Attr.ino`, file handles, backing files, and the rows of inodes and objects.

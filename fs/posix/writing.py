@@ -9,7 +9,7 @@ An open for writing usually ends with the kernel's release. The exceptions are:
     a descriptor from an earlier mount    at its close, or `QUIET_NS` after a change: a dead mount hides the close
     one that has ended with that mount    in a cluster as soon as etcd answers, so that its changes are merged
     children with an inherited descriptor when /proc shows that the openers are done; a change begins it anew
-    a closed log, with the right to it    at the next `catch_up` or change (replicator.cluster.names.log_rights)
+    a closed log, with the right to it    at the next `catch_up` or change (replicator.cluster.names.rights.log_rights)
     a leaked descriptor of a save         when the file rests and is whole (fs.posix.leaks); likewise
 
 Invariants:

@@ -56,7 +56,7 @@ class ListedNode(msgspec.Struct, frozen=True):
 
 
 class ClusterAddress(msgspec.Struct, frozen=True):
-    """How to find a cluster that runs its own etcd (mount.daemon.bootstrap.decision). It holds no secret.
+    """How to find a cluster that runs its own etcd (mount.forming.ownership.takeover_decision). It holds no secret.
 
     *authority*: the SHA-256 of its CA certificate. *led_ns*: the last renewal by a node with a quorum, or by the node
     that prepares the generation. *has_mark*: the cluster keeps a mark (fs.storage.use_mark), as 0.9.0 does not.

@@ -39,8 +39,8 @@ from mount.console.output import (
     timeout_option,
 )
 from mount.console.progress import ProgressBar
-from mount.daemon.bootstrap.state_dir import CA_KEY, StateDir, write_private
-from mount.daemon.bootstrap.tokens import DEFAULT_TTL_S
+from mount.forming.state.state_dir import CA_KEY, StateDir, write_private
+from mount.forming.state.tokens import DEFAULT_TTL_S
 from mount.protocol.calls import ask_worker
 from mount.protocol.requests import (
     CheckpointsRequest,
@@ -59,7 +59,7 @@ UMOUNT_TIMEOUT_S = 10.0
 
 def make_authority(directory: Path, days: int) -> bool:
     """Creates a certificate authority in *directory* unless it exists; returns whether it was created."""
-    from mount.daemon.bootstrap.certificates import Authority  # slow to import
+    from mount.forming.state.certificates import Authority  # slow to import
 
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if presence.exists(directory / CA):
@@ -77,7 +77,7 @@ def make_authority(directory: Path, days: int) -> bool:
 
 def make_node(directory: Path, node: str, days: int) -> Path:
     """Creates and returns a node's directory for `--tls`, below the authority's. Raises CkptfsError if it exists."""
-    from mount.daemon.bootstrap import certificates  # slow to import
+    from mount.forming.state import certificates  # slow to import
 
     check_node(node, {})
     target = directory / node
@@ -236,7 +236,7 @@ def token(
 
     Example: ckptfs token /ckpt --ttl 1h
     """
-    from mount.daemon.bootstrap import administration  # slow to import
+    from mount.forming import administration  # slow to import
 
     run = run_dir.find_live(mountpoint).require_own()
     state = _state_of(run)
@@ -280,7 +280,7 @@ def recover_quorum(mountpoint: str, state_dir: Path | None, force: bool, as_json
 
     Example: ckptfs recover-quorum /ckpt
     """
-    from mount.daemon.bootstrap import administration  # slow to import
+    from mount.forming import administration  # slow to import
 
     state = StateDir.of_mount(run_dir.default_name(os.path.realpath(mountpoint)), state_dir)
     if state_dir is None:

@@ -58,7 +58,7 @@ from mount.system.mounts import find_users
 from mount.upgrade.installation import require_same_installation
 
 if TYPE_CHECKING:
-    from mount.daemon.bootstrap.enrolment import Enrolment
+    from mount.forming.admission.enrolment import Enrolment
 
 S3_FLAGS = ("endpoint_url", "region", "profile")
 HELP_COLUMN = 24
@@ -450,8 +450,8 @@ def _enrolment(mountpoint: str, loaded: loader.LoadedSettings) -> Enrolment | No
                     f"{named} needs --new-cluster or --join, or --cluster auto"
                 )
         return None
-    from mount.daemon.bootstrap.enrolment import Enrolment  # slow to import
-    from mount.daemon.bootstrap.state_dir import StateDir
+    from mount.forming.admission.enrolment import Enrolment  # slow to import
+    from mount.forming.state.state_dir import StateDir
 
     name = used.name or run_dir.default_name(os.path.realpath(mountpoint))
     chosen = Path(used.state_dir) if used.state_dir else None
@@ -584,7 +584,7 @@ def umount(
         save_to_disk(run, quiet=True)
         raise
     if discard and agent is not None:
-        from mount.daemon.bootstrap.state_dir import StateDir  # only such nodes need it
+        from mount.forming.state.state_dir import StateDir  # only such nodes need it
 
         StateDir(Path(agent["state_dir"])).discard()
     if as_json:

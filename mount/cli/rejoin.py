@@ -20,8 +20,8 @@ from fs.syscalls import exit_with_parent
 from mount import lifecycle
 from mount.config import active
 from mount.config.loader import LoadedSettings
-from mount.daemon.bootstrap.enrolment import Enrolment, as_given
-from mount.daemon.bootstrap.state_dir import StateDir
+from mount.forming.admission.enrolment import Enrolment, as_given
+from mount.forming.state.state_dir import StateDir
 from mount.leftovers.rescue import rescue_other_cluster
 from mount.monitoring import log_format
 from mount.system.run_dir import RunDir

@@ -10,6 +10,7 @@ Invariants:
 import contextlib
 import functools
 import gc
+import importlib
 import json
 import logging
 import os
@@ -178,7 +179,7 @@ async def _serve(
             nursery.start_soon(log_unowned, node)
         nursery.start_soon(ControlServer(node).serve, control)
         if node.core.settings.metrics:
-            from mount.monitoring.metrics_server import MetricsServer  # see import_stages
+            from mount.monitoring.metrics_server import MetricsServer  # main has loaded it
 
             nursery.start_soon(MetricsServer(node, run_dir).serve)
         nursery.start_soon(_report_serving, session, link)
@@ -251,6 +252,8 @@ def main() -> None:
     link = SupervisorLink(arguments["link_fd"], arguments["supervisor_pid"])
     control = socket.socket(fileno=arguments["control_fd"])
     import_stages(arguments["settings"])
+    if arguments["settings"].get("metrics"):
+        importlib.import_module("mount.monitoring.metrics_server")
     if not arguments.get("is_first"):
         _exit_unless_compatible(arguments, link)
     gc.freeze()

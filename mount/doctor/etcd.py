@@ -29,7 +29,7 @@ def check_etcd_program(settings: Settings | None) -> list[DoctorFinding]:
     if settings and settings.cluster and not is_needed:
         return []
     try:
-        from mount.daemon.bootstrap.etcd_process import find_etcd
+        from mount.forming.etcd.etcd_process import find_etcd
 
         program = find_etcd()
     except ImportError as error:

@@ -35,7 +35,7 @@ from fs.safety_times import LOOK_S, RENEW_S
 from fs.storage.retry import StoreCaller
 from fs.syscalls import exchange_names, exit_with_parent
 from mount.config import active
-from mount.daemon.bootstrap.state_dir import NodeConfig
+from mount.forming.state.state_dir import NodeConfig
 from mount.leftovers.old_processes import fences_for
 from mount.leftovers.unmounted import ERRORS, describe, first_owner, how_to_free, opened, store_of
 from mount.lifecycle import discard_arena, rename_aside, unused_aside

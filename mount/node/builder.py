@@ -38,10 +38,8 @@ def build_worker(resources: Resources, access: ClusterAccess | None = None) -> N
 
 
 def import_stages(settings: dict[str, Any]) -> None:
-    """Loads the store, the metrics and the cluster in advance, only for a mount that has them: imports are slow."""
+    """Loads the store and the cluster in advance, only for a mount that has them: imports are slow."""
     preload_store(settings["durable"])
-    if settings.get("metrics"):
-        importlib.import_module("mount.monitoring.metrics_server")
     if settings["cluster"]:
         importlib.import_module("mount.node.cluster.member")
         importlib.import_module("replicator.writeback.cluster.cluster_arrivals")

@@ -41,7 +41,7 @@ from mount.protocol.answers import ConfirmAnswer, FileReport
 from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import ConfirmRequest, PersistRequest, StatesRequest
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
 from replicator.writeback.durability import DURABLE, LOCAL, REMOTE, WRITING
 from replicator.writeback.others.checkpoint_check import CONFIRM_S
 

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from mount.protocol.answers import Answer
     from mount.protocol.requests import Request
     from replicator.cluster.membership import LocalNode
-    from replicator.cluster.names.admission import Judge
-    from replicator.cluster.names.inode_writer import HolderChooser
-    from replicator.cluster.names.unlisted import ImportNames
+    from replicator.cluster.names.lookup.unlisted import ImportNames
+    from replicator.cluster.names.requests.after_lost_lease import Judge
+    from replicator.cluster.names.writing.inode_writer import HolderChooser
     from replicator.cluster.transport.messages import RunCommand
     from replicator.replicas.locations import ReplicaLocations
     from replicator.replicas.open_versions import OpenVersions

@@ -8,7 +8,7 @@ SHARED_FORMAT_WITH_LOCKS = 2
 ASIDE = ".aside-"  # follows the name of a mount whose files were set aside
 # in the run directory
 PORT_FILE = "metrics.port"  # the port of /metrics, which the next worker reuses
-AGENT_FILE = "agent.json"  # the status of mount.daemon.bootstrap.agent; stays after an unmount
+AGENT_FILE = "agent.json"  # the status of mount.forming.agent; stays after an unmount
 KERNEL_FILE = "kernel-state"  # of a mount that has joined another cluster (fs.fuse.kernel_state)
 BOARD_FILE = "board"  # of a job's node: "SESSION PLACE" of the board that admits nodes
 FENCE_FILE = "fence"  # of a job's node: who has taken its store; empty while that is unknown

@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 from fs.errors import CkptfsError
 from fs.types import ROOT_NUMBER, InodeNumber
-from replicator.cluster.names import records
-from replicator.cluster.names.changes import MAX_LINKS
-from replicator.cluster.names.records import ROOT_PLACE, Place, Record
+from replicator.cluster.names.model import records
+from replicator.cluster.names.model.name_changes import MAX_LINKS
+from replicator.cluster.names.model.records import ROOT_PLACE, Place, Record
 from replicator.cluster.schema import MOUNTS_KEY, BadRecord, StoredObjectRecord, decode
 
 OLD_HEADS = b"dentry/ inode/ time/ xattr/ holder/ durable/ forced/ _epoch/ _op/".split()

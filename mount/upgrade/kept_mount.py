@@ -21,7 +21,7 @@ def continued_settings(
     """Returns the settings for the kept mount, and the changed keys that keep their values until a new mount.
 
     Refusing such a change would stop the jobs on this node. Raises CkptfsError if the formats differ.
-    *has_own_etcd*: the nodes of the cluster run it (mount.daemon.bootstrap).
+    *has_own_etcd*: the nodes of the cluster run it (mount.forming).
     """
     before = active.read(run).settings
     try:

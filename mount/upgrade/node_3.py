@@ -4,7 +4,7 @@ Invariants:
 - The names come from etcd, which other nodes may have changed since this node stopped. A backing file stays if it has
   the current version of its file.
 - Changes that this node made while etcd was unreachable become offline changes
-  (replicator.cluster.names.settling).
+  (replicator.cluster.names.lost_by_etcd.settling).
 - If etcd has lost data that this node has seen, nothing is converted: the lost files would count as deleted.
 """
 
@@ -22,10 +22,17 @@ from mount.upgrade.cluster import convert_cluster, read_cluster, read_old_histor
 from mount.upgrade.index_3 import copy_common, old_note
 from replicator.cluster.cluster_state import ClusterState, Identity, WrongCluster
 from replicator.cluster.etcd import Etcd, below
-from replicator.cluster.names import records
-from replicator.cluster.names.cache import RecordCache
-from replicator.cluster.names.records import ROOT_PLACE, Found, Place, Record, name_key, where_key
-from replicator.cluster.names.versions import next_version
+from replicator.cluster.names.cache.record_cache import RecordCache
+from replicator.cluster.names.model import records
+from replicator.cluster.names.model.content_versions import next_version
+from replicator.cluster.names.model.records import (
+    ROOT_PLACE,
+    Found,
+    Place,
+    Record,
+    name_key,
+    where_key,
+)
 from replicator.cluster.schema import CONVERTED_KEY, ConversionRecord, decode, encode
 
 _NAME = 0  # column `kind` of the table `dirty`: `ino` is a directory, and the name led to `base`

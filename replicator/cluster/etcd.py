@@ -2,7 +2,7 @@
 
 Invariants:
 - Every request ends within its time limit. Unavailable means that the outcome is unknown: a transaction may or may not
-  have committed. Its compares must make it safe to find out (replicator.cluster.names.transactions).
+  have committed. Its compares must make it safe to find out (replicator.cluster.names.requests.transactions).
 - Nothing blocks the event loop: requests and watches wait in it (replicator.cluster.etcd_connections).
 - A watch delivers every change since a revision, in order, or ends with an exception that says why.
 - A watch stays open, and never resumes from an old revision. For that, etcd would read all later changes of all keys

@@ -22,8 +22,8 @@ from fs.metadata.store_identity import arena_id, earlier_ids
 from fs.types import ROOT_INO
 from replicator.cluster.cluster_state import ClusterState, Identity, WrongCluster
 from replicator.cluster.etcd import Etcd, EtcdError, Txn, Unavailable, below
-from replicator.cluster.names.changes import root_record
-from replicator.cluster.names.versions import ARENA_BITS
+from replicator.cluster.names.model.content_versions import ARENA_BITS
+from replicator.cluster.names.model.name_changes import root_record
 from replicator.cluster.schema import (
     ARENA_KEY,
     FORMAT,

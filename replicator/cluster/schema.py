@@ -1,4 +1,4 @@
-"""Records and keys in etcd that are not part of the namespace (for that, see replicator.cluster.names.records).
+"""Records and keys in etcd that are not part of the namespace (for that, see replicator.cluster.names.model.records).
 
     node/<name>               live node; bound to its lease
     writer                    node that publishes to the object store; bound to its lease; empty: it resigned
@@ -20,10 +20,10 @@
     _era                      HistoryRecord: changes when lost data is restored (replicator.cluster.names.restoring)
     _fork/<name of an era>    the last revision of that history which this etcd has, after a cluster has healed itself
     _generation               Generation (fs.storage.owner) of a cluster that heals itself
-    _witness/<node>           shows a node that etcd has lost data (replicator.cluster.names.witness)
+    _witness/<node>           shows a node that etcd has lost data (replicator.cluster.names.lost_by_etcd.witness)
     _epoch/<node>             the worker that may make changes for a node; each of its transactions requires it
     _op/<node>/<slot>         last change of a node in each of its slots
-    _recall/<node>/           the log whose right another node has recalled last (replicator.cluster.names.recalls)
+    _recall/<node>/           the log whose right another node has recalled last (names.requests.log_recalls)
     _lock*/, _grace           claims of locks, and their grace period after a restore (replicator.cluster.locks.claims)
 
 Invariant: values from etcd are validated (BadRecord): another version of ckptfs, or a person with etcdctl, may have

@@ -33,7 +33,7 @@ from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import RETRY_S, EtcdError, Kv, Txn, follow
 from replicator.cluster.gathering import LARGE_TOKENS, Gathering
 from replicator.cluster.names.cluster_metadata import ClusterMetadata, is_large_file
-from replicator.cluster.names.records import (
+from replicator.cluster.names.model.records import (
     Record,
     copy_key,
     decode,

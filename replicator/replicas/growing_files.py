@@ -22,7 +22,7 @@ from fs.storage.base import StoreError
 from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.threads import run_in_thread
 from fs.types import BLOCK_BYTES, InodeNumber
-from replicator.cluster.names.inodes import Inodes
+from replicator.cluster.names.cache.inodes import Inodes
 from replicator.cluster.transport.messages import MAX_GROWING, CopyEarly, GrowingFile
 from replicator.cluster.transport.peer_client import PeerClient
 from replicator.replicas.holders import HolderManager

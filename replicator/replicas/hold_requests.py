@@ -17,7 +17,7 @@ from fs.errors import FsError
 from fs.metadata.object_table import ObjectTable
 from fs.threads import in_slices
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.inodes import Inodes
+from replicator.cluster.names.cache.inodes import Inodes
 from replicator.cluster.transport.messages import HoldRequest, Refused
 from replicator.replicas.locations import KnownObjects
 

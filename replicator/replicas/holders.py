@@ -21,7 +21,7 @@ from fs.types import NO_INODE, InodeNumber
 from replicator.cluster.etcd import EtcdError
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Record, View, where_key
+from replicator.cluster.names.model.records import Record, View, where_key
 from replicator.replicas.locations import FILES_PER_READ, ReplicaLocations
 from replicator.replicas.placement import ReplicaSet, relevant_fields
 

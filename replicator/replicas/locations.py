@@ -5,7 +5,7 @@ Invariants:
   has written that version, or has published its copy.
 - Reads prefer other nodes, then the object store, then replicas that are late or could not be read recently. They
   are spread over all replicas.
-- Files are identified by node id (replicator.cluster.names.inodes) on this node, and by inode number towards other
+- Files are identified by node id (names.cache.inodes) on this node, and by inode number towards other
   nodes.
 """
 
@@ -26,10 +26,10 @@ from fs.storage.base import ObjectChanged, ObjectMissing, StoreError, TransferDa
 from fs.threads import run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import EtcdError, Kv, Txn, below
-from replicator.cluster.names.cache import RecordCache
+from replicator.cluster.names.cache.record_cache import RecordCache
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Record, copy_key, decode, number_of, object_key
-from replicator.cluster.names.versions import age_s, arena_of
+from replicator.cluster.names.model.content_versions import age_s, arena_of
+from replicator.cluster.names.model.records import Record, copy_key, decode, number_of, object_key
 from replicator.cluster.transport.peer_client import PeerKey
 
 AVOID_S = 30.0  # do not use a missing or damaged replica for this long
@@ -281,7 +281,7 @@ class ReplicaLocations:
             holders.insert(0, arena_of(attr.version))
         number = self._metadata.inodes.ino(ino)
         names = [arenas[arena] for arena in dict.fromkeys(holders) if arena in arenas]
-        # a descriptor may still read an older version (replicator.cluster.names.kept_versions)
+        # a descriptor may still read an older version (replicator.cluster.names.old_versions.kept_versions)
         keys = [PeerKey(name, number, attr.version) for name in names if name != self._me.name]
         keys.sort(key=lambda key: (self._is_avoided(key), self._peers.is_late(key.node)))
         return [key.as_copy(ino, attr.size) for key in keys]

@@ -16,8 +16,8 @@ from fs.cache.space.eviction import Evictor
 from fs.metadata.orders import usual_orders
 from fs.threads import for_each
 from fs.types import Attr, InodeNumber
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.records import Record
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.model.records import Record
 from replicator.cluster.transport.messages import MAX_SMALL_FILES, SMALL_FILE_BYTES
 from replicator.cluster.transport.peer_client import PeerClient
 from replicator.replicas.locations import ReplicaLocations

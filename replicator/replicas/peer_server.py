@@ -41,8 +41,8 @@ from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest, hash_file
 from fs.storage.size_classes import hashing_limiters
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.versions import age_s
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.model.content_versions import age_s
 from replicator.cluster.transport import messages
 from replicator.cluster.transport.lateness import LATE_S
 from replicator.cluster.transport.link import Link

@@ -29,7 +29,7 @@ from fs.types import NO_INODE, InodeNumber
 from replicator.cluster.etcd import RETRY_S, EtcdError
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Record, View, copy_key, inbox_key
+from replicator.cluster.names.model.records import Record, View, copy_key, inbox_key
 from replicator.cluster.schema import node_key
 from replicator.replicas.holders import PAGE_FILES, HolderManager
 from replicator.replicas.locations import FILES_PER_READ, ReplicaLocations

@@ -29,7 +29,7 @@ from fs.errors import FsError
 from fs.types import BLOCK_BYTES, NO_INODE, InodeNumber
 from replicator.cluster.etcd import EtcdError
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Record, View, copy_key
+from replicator.cluster.names.model.records import Record, View, copy_key
 from replicator.cluster.schema import NodeRecord, node_key
 from replicator.replicas.drafts import Draft
 from replicator.replicas.locations import ReplicaLocations

@@ -23,7 +23,14 @@ from fs.types import NO_INODE, ROOT_NUMBER, InodeNumber
 from replicator.cluster.etcd import EtcdError, Kv, Txn, below
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Place, Record, decode, ino_of, number_of, place_of
+from replicator.cluster.names.model.records import (
+    Place,
+    Record,
+    decode,
+    ino_of,
+    number_of,
+    place_of,
+)
 from replicator.cluster.schema import SUMMARY_KEY, BadRecord, StoredObjectRecord
 from replicator.cluster.schema import decode as decode_record
 from replicator.replicas.locations import ReplicaCounts

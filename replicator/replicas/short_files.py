@@ -18,7 +18,7 @@ from fs.threads import in_parts, in_slices, let_others_run
 from fs.types import InodeNumber
 from replicator.cluster.etcd import Txn, below
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Record, copy_key, decode, number_of
+from replicator.cluster.names.model.records import Record, copy_key, decode, number_of
 from replicator.replicas.locations import ReplicaCounts
 
 FILES_PER_READ = 120  # etcd accepts 128 operations

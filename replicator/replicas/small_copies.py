@@ -14,7 +14,7 @@ from fs.metadata.database import Index
 from fs.storage.base import StoreError
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, digest
 from fs.threads import in_slices, run_in_thread
-from replicator.cluster.names.records import Record
+from replicator.cluster.names.model.records import Record
 from replicator.cluster.transport.messages import MAX_SMALL_FILES, SMALL_FILE_BYTES
 from replicator.cluster.transport.peer_client import PeerClient
 from replicator.replicas.locations import ReplicaLocations

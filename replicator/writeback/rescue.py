@@ -44,7 +44,7 @@ from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
 from replicator.cluster.cluster_state import Identity
 from replicator.cluster.joining import NUMBER_BITS
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
 from replicator.writeback.context import TransferContext
 from replicator.writeback.leftover_files import UNNAMED, LeftoverFiles, LeftVersion, folder_for
 from replicator.writeback.transfer.multipart import part_bytes_for

@@ -21,7 +21,7 @@ from fs.types import ROOT_INO, Attr
 from mount.bench.report import Row
 from mount.console.output import json_option
 from mount.daemon.worker import GC_THRESHOLDS
-from replicator.cluster.names import records
+from replicator.cluster.names.model import records
 from replicator.writeback.cluster.store_records import encode_object
 from tests.benchmarks.rows import print_rows
 from tests.support.virtual import processes

@@ -16,7 +16,7 @@ import trio
 from fs.posix.orphans import LINGERING_BYTES, LINGERING_KEPT
 from mount.config.settings import parse_cluster, wants_tls
 from replicator.cluster.etcd import Etcd, Kv
-from replicator.cluster.names.records import decode, object_of
+from replicator.cluster.names.model.records import decode, object_of
 from replicator.cluster.schema import prefix_of
 from tests.fs.posix.test_side_by_side import World
 from tests.support.harness import Mount

@@ -9,7 +9,7 @@ import pytest
 from fs.errors import CkptfsError
 from fs.storage.directory import share_check
 from mount.cli import mount as mount_command
-from tests.mount.bootstrap.conftest import node  # noqa: F401
+from tests.mount.forming.conftest import node  # noqa: F401
 from tests.support import harness
 from tests.support.harness import Mount
 from tests.support.waiting import DEADLINE, wait_until

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.mount.bootstrap.conftest import node  # noqa: F401
-from tests.mount.bootstrap.test_healing import Site, send
+from tests.mount.forming.conftest import node  # noqa: F401
+from tests.mount.forming.test_healing import Site, send
 from tests.support.waiting import DEADLINE
 from tests.upgrade.files import describe, expected, fill
 from tests.upgrade.installing import PREVIOUS, has_history, install

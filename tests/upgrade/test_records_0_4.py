@@ -5,8 +5,8 @@ import msgspec
 from fs.writers.journal import decode_row
 from fs.writers.writes import Kind, Write, Writer
 from replicator.cluster import schema
-from replicator.cluster.names import records
-from replicator.cluster.names.origins import Origin
+from replicator.cluster.names.model import records
+from replicator.cluster.names.model.version_origins import Origin
 from tests.upgrade.site import PART_BYTES, read_recording
 
 

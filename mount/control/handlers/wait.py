@@ -33,7 +33,7 @@ from mount.node.reports.unsaved import open_only_here
 from mount.protocol.answers import MAX_LISTED, Notice, StoreProgress, UnsavedReport, WaitAnswer
 from mount.protocol.errors import NoSuchFile
 from mount.protocol.requests import WaitRequest
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
 
 POLL_S = 0.1
 FEW_FILES = 16  # up to this many files are checked more often

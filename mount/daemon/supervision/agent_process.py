@@ -1,4 +1,4 @@
-"""The supervisor's side of the agent (mount.daemon.bootstrap.agent). Standard library only.
+"""The supervisor's side of the agent (mount.forming.agent). Standard library only.
 
 Invariants:
 - The agent reports its start with the messages of a worker, and obeys "leave".

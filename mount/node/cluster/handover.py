@@ -17,7 +17,7 @@ import trio
 from mount.node.cluster.names import ClusterNames
 from mount.node.cluster.publishing import ClusterPublishing
 from replicator.cluster.etcd import RETRY_S, EtcdError
-from replicator.cluster.names.records import name_key
+from replicator.cluster.names.model.records import name_key
 from replicator.replicas.locations import ReplicaLocations
 from replicator.saves.cluster.losses import Losses
 

@@ -23,10 +23,10 @@ from mount.node.uploads import Uploads
 from replicator.cluster.cluster_state import ClusterState
 from replicator.cluster.etcd import ENDPOINTS
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.admission import Readmission
+from replicator.cluster.names.cache.inodes import Inodes
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.kept_versions import KeptVersions
+from replicator.cluster.names.old_versions.kept_versions import KeptVersions
+from replicator.cluster.names.requests.after_lost_lease import Readmission
 from replicator.cluster.schema import NodeId, owner_name
 from replicator.cluster.transport.messages import VERSION, Hello
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey
@@ -206,7 +206,7 @@ class LivePeers:
 
 
 class CachedContents:
-    """Implements replicator.cluster.names.inodes.LocalContents."""
+    """Implements replicator.cluster.names.cache.inodes.LocalContents."""
 
     def __init__(self, core: Core, cache: Cache, vfs: Vfs) -> None:
         self._index = core.index

@@ -16,7 +16,7 @@ from mount.node.core import Core
 from mount.node.cycles import Cycles
 from mount.node.uploads import Uploads
 from mount.system.cores import SpareCores
-from replicator.cluster.names.records import Record
+from replicator.cluster.names.model.records import Record
 from replicator.cluster.probes import Probes
 from replicator.cluster.transport import messages
 from replicator.cluster.transport.link import Link

@@ -22,7 +22,7 @@ from fs.writers.bursts import saves_of
 from fs.writers.known import KnownWriters
 from mount.node.core import Core
 from replicator.cluster.etcd import EtcdError
-from replicator.cluster.names.journal_rows import rows_head
+from replicator.cluster.names.requests.journal_rows import rows_head
 from replicator.saves.cluster.writer_records import WriterRecords
 from replicator.saves.evidence.deaths import unknown_homes
 from replicator.saves.evidence.listing import is_pointer

@@ -15,7 +15,7 @@ import trio
 from fs.threads import for_each
 from mount.node.cluster.names import ClusterNames
 from mount.node.cluster.replicas import ClusterReplicas
-from replicator.cluster.names.records import Record
+from replicator.cluster.names.model.records import Record
 from replicator.saves.cluster.losses import PROBES_AT_ONCE
 
 ANSWER_VALID_S, SILENCE_VALID_S = 0.25, 3.0  # one command asks about many directories

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 
 from fs.safety_times import DEAD_AFTER_S
 from mount.config.settings import Settings
-from mount.daemon.bootstrap import own_address
-from mount.daemon.bootstrap.state_dir import PORT_COUNT, Address
+from mount.forming import own_address
+from mount.forming.state.state_dir import PORT_COUNT, Address
 from mount.run.node.processes import pause_start
 from replicator.cluster.probes import AT_ONCE, SILENCE_S, Knock, knock_all
 

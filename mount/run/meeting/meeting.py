@@ -3,7 +3,7 @@
     hello.KEY.RANK.NONCE.NODE   a node of the step KEY is waiting. RANK ends in "x4" if it has 4 ranks of mpirun
     welcome.KEY                 the hellos of all nodes, from the first node. Its nonce names the SESSION
     invitation.SESSION          the address for `ckptfs mount --join`, for latecomers
-    request.*, answer.*         the admission of a node (mount.daemon.bootstrap.store_proof)
+    request.*, answer.*         the admission of a node (mount.forming.admission.store_proof)
     TOPIC.SESSION.WORDS         a step of the start (mount.run.mounting.team_start)
     STAGE.SESSION.NODE          a node has reached a stage
     running.SESSION.KEY.HOST    the step takes latecomers. HOST: a hash of the place where its ranks meet, if known

@@ -59,7 +59,7 @@ def require_valid_options(mount: JobMount, loaded: LoadedSettings, obstacle: str
     loaded.check_consistent()
     lifecycle.dry_run(str(mount.path), loaded)
     if loaded.settings.listen:
-        from mount.daemon.bootstrap import own_address  # slow to import
+        from mount.forming import own_address  # slow to import
 
         own_address.choose(own_address.chosen_host(loaded.settings), 0, [])
 

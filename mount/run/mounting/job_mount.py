@@ -234,7 +234,7 @@ class JobMount:
 
     def require_mountable(self, *, in_cluster: bool) -> None:
         """Raises CkptfsError if this machine or the options would also fail a mount without earlier files."""
-        from mount.daemon.bootstrap import own_address  # slow to import
+        from mount.forming import own_address  # slow to import
 
         check_device()
         prepare_mountpoint(str(self.path), "--nonempty" in self._options)

@@ -26,7 +26,7 @@ def find_obstacle(directory: Path, name: str, *, in_cluster: bool, has_tasks: bo
         if _why_no_room(run, in_cluster=in_cluster):
             leftovers.free_now(run)
         if in_cluster:
-            from mount.daemon.bootstrap.etcd_process import find_etcd  # slow to import
+            from mount.forming.etcd.etcd_process import find_etcd  # slow to import
 
             find_etcd()
         return _why_no_room(run, in_cluster=in_cluster)

@@ -152,7 +152,7 @@ class TeamStart:
         return text
 
     def _own_address(self) -> str:
-        from mount.daemon.bootstrap.state_dir import StateDir  # slow to import
+        from mount.forming.state.state_dir import StateDir  # slow to import
 
         return str(StateDir(state_directory(self._mount.run)).config().address)
 
@@ -207,7 +207,7 @@ class TeamStart:
 
 def _refusing(addresses: dict[str, str]) -> list[str]:
     """Returns the nodes whose supervisor has ended. The worker cannot tell: it may not know them yet."""
-    from mount.daemon.bootstrap.state_dir import Address  # slow to import
+    from mount.forming.state.state_dir import Address  # slow to import
     from replicator.cluster.probes import Knock, knock_all
 
     def files_of(address: str) -> str:

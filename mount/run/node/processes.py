@@ -46,7 +46,7 @@ VARIABLE = "CKPTFS_DIR"
 SAVED_PRELOAD = "_CKPTFS_PRELOAD"
 # in the order in which a node needs them
 CLUSTER_MODULES = (
-    "mount.daemon.bootstrap.agent",
+    "mount.forming.agent",
     "mount.daemon.supervisor",
     "mount.daemon.worker",
     "mount.node.cluster.member",

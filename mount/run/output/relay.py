@@ -118,7 +118,7 @@ def _taken_by_others(run: RunDir, kinds: Collection[str]) -> set[str]:
         return taken  # no cluster
     import trio  # these are slow to import
 
-    from mount.daemon.bootstrap.state_dir import StateDir
+    from mount.forming.state.state_dir import StateDir
     from replicator.cluster.etcd import Etcd, Txn
     from replicator.cluster.schema import prefix_of
 

@@ -40,8 +40,8 @@ from mount.run.restart.store_changes import (
 from replicator.cluster import schema
 from replicator.cluster.etcd import Etcd, Txn, below
 from replicator.cluster.joining import NUMBER_BITS, read_members, take_arena_number
-from replicator.cluster.names import records
-from replicator.cluster.names.records import Place, Record, replace
+from replicator.cluster.names.model import records
+from replicator.cluster.names.model.records import Place, Record, replace
 from replicator.cluster.schema import StoredObjectRecord
 from replicator.saves.cluster.keys import MEMBERS
 from replicator.saves.cluster.large_records import LargeRecords

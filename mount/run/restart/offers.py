@@ -20,7 +20,7 @@ class RamOffer(NamedTuple):
     node: its name in the meeting
     place: from mount.run.claiming.claim.place_of
     arena_node: the name that its arena has in the earlier cluster
-    position: of its member of etcd (mount.daemon.bootstrap.raft_log); zeros without one
+    position: of its member of etcd (mount.forming.state.raft_log); zeros without one
     revision: the last one of etcd that its arena has seen
     """
 

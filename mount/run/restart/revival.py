@@ -21,11 +21,12 @@ from fs.checkpoints.records import pack, unpack
 from fs.storage.base import ObjectStore
 from mount.config.cluster_rules import RulesRecord
 from mount.config.settings import DEFAULT_NAME, Settings
-from mount.daemon.bootstrap import certificates, own_address
-from mount.daemon.bootstrap.etcd_process import EtcdFailed, EtcdProcess
-from mount.daemon.bootstrap.raft_log import RaftLog
-from mount.daemon.bootstrap.recovery import RECOVERY_S, SNAPSHOT_WRITES
-from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir, write_private
+from mount.forming import own_address
+from mount.forming.etcd.etcd_process import EtcdFailed, EtcdProcess
+from mount.forming.etcd.sole_member import RECOVERY_S, SNAPSHOT_WRITES
+from mount.forming.state import certificates
+from mount.forming.state.raft_log import RaftLog
+from mount.forming.state.state_dir import NodeConfig, StateDir, write_private
 from mount.run.node.places import state_directory
 from mount.run.node.start_waits import NOTICE_S, WaitNotice
 from mount.run.restart import earlier_cluster

@@ -16,9 +16,9 @@ from fs import presence
 from fs.errors import CkptfsError
 from fs.metadata.database import Index
 from fs.metadata.store_identity import arena_id
-from mount.daemon.bootstrap.raft_log import RaftLog
-from mount.daemon.bootstrap.roster import known_members
-from mount.daemon.bootstrap.state_dir import StateDir
+from mount.forming.etcd.roster import known_members
+from mount.forming.state.raft_log import RaftLog
+from mount.forming.state.state_dir import StateDir
 from mount.run.node.places import state_directory
 from mount.run.restart.offers import Ram, RamOffer
 from mount.system.run_dir import RunDir

@@ -91,7 +91,7 @@ def in_shared_directory(step: JobStep, environ: Mapping[str, str]) -> JobStep:
     nodes = allocated_nodes(environ)
     has_room = step.step not in ("", "batch") and nodes > step.nodes
     if has_room and step.nodes == 1:
-        from mount.daemon.bootstrap.etcd_process import find_etcd  # slow to import
+        from mount.forming.etcd.etcd_process import find_etcd  # slow to import
 
         try:
             find_etcd()

@@ -176,7 +176,8 @@ class QuorumWatch:
         return self._locked_looks * 2 * POLL_S > self._mount.settings.lease_s
 
     def _has_quorum(self) -> bool:
-        from mount.daemon.bootstrap import administration, state_dir  # slow to import
+        from mount.forming import administration  # slow to import
+        from mount.forming.state import state_dir  # slow to import
 
         return administration.has_quorum(state_dir.StateDir(state_directory(self._mount.run)))
 
@@ -191,7 +192,8 @@ class QuorumWatch:
         self._tie.withdraw()
 
     def _recover(self, rivals: set[str]) -> None:
-        from mount.daemon.bootstrap import administration, state_dir  # slow to import
+        from mount.forming import administration  # slow to import
+        from mount.forming.state import state_dir  # slow to import
 
         # the other side may have returned while a call to the store was hanging
         if not self._are_dead(rivals) or not self._drop(rivals):

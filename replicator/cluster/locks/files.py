@@ -17,8 +17,15 @@ from fs.errors import FsError
 from fs.posix.slices import copy_sparse
 from fs.types import Attr, InodeNumber
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.inode_writer import record_of
-from replicator.cluster.names.records import ROOT_PLACE, Place, Record, View, name_key, replace
+from replicator.cluster.names.model.records import (
+    ROOT_PLACE,
+    Place,
+    Record,
+    View,
+    name_key,
+    replace,
+)
+from replicator.cluster.names.writing.inode_writer import record_of
 
 LOCK_LOST = (
     "this node counted as dead, and another may have taken over the file (close and fsync give EIO); "

@@ -43,10 +43,10 @@ from fs.threads import run_in_thread
 from fs.types import ROOT_INO, Attr, Change, InodeNumber, Op
 from replicator.cluster.locks.files import ClusterFiles
 from replicator.cluster.locks.upkeep import MERGES
-from replicator.cluster.names.closing import Publication, decide_close
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.lost_lines import TWO_EDITORS
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.closes import Publication, decide_close
+from replicator.cluster.names.model.content_versions import arena_of
+from replicator.cluster.names.old_versions.lost_lines import TWO_EDITORS
 from replicator.tree import FileTree
 
 log = logging.getLogger("ckptfs.cluster")

@@ -34,7 +34,7 @@ from replicator.cluster.locks.claims import (
 from replicator.cluster.locks.upkeep import CHECK_S, MERGES, OwnClaims
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Found, Place, name_key
+from replicator.cluster.names.model.records import Found, Place, name_key
 
 log = logging.getLogger("ckptfs.locks")
 

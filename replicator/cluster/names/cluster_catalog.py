@@ -19,25 +19,25 @@ from fs.metadata.catalog import Place as LocalPlace
 from fs.types import RENAME_EXCHANGE, Attr, DirEntry, InodeNumber, Op
 from replicator.cluster.etcd import Etcd
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.changes import Namespace
-from replicator.cluster.names.directory_rights import DirectoryRights
-from replicator.cluster.names.etcd_access import EtcdAccess
-from replicator.cluster.names.inode_writer import HolderChooser, InodeWriter, record_of
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.listed_files import ListedFiles
-from replicator.cluster.names.log_rights import LogRights
-from replicator.cluster.names.name_reader import NameReader
-from replicator.cluster.names.records import (
+from replicator.cluster.names.cache.etcd_access import EtcdAccess
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.lookup.listed_files import ListedFiles
+from replicator.cluster.names.lookup.name_reader import NameReader
+from replicator.cluster.names.lookup.scans import Scans
+from replicator.cluster.names.lookup.unlisted import ImportNames, UnlistedDirectories
+from replicator.cluster.names.model.content_versions import next_version
+from replicator.cluster.names.model.name_changes import Namespace
+from replicator.cluster.names.model.records import (
     Place,
     Record,
     View,
     replace,
 )
-from replicator.cluster.names.scans import Scans
-from replicator.cluster.names.subscriptions import Subscriptions, heads_of
-from replicator.cluster.names.transactions import NO_OP, Transactions
-from replicator.cluster.names.unlisted import ImportNames, UnlistedDirectories
-from replicator.cluster.names.versions import next_version
+from replicator.cluster.names.requests.transactions import NO_OP, Transactions
+from replicator.cluster.names.rights.directory_rights import DirectoryRights
+from replicator.cluster.names.rights.log_rights import LogRights
+from replicator.cluster.names.rights.subscriptions import Subscriptions, heads_of
+from replicator.cluster.names.writing.inode_writer import HolderChooser, InodeWriter, record_of
 
 POLL_S = 0.05
 

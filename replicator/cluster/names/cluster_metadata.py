@@ -34,22 +34,22 @@ from replicator.cluster.etcd import (
 )
 from replicator.cluster.gathering import LARGE_BYTES, LARGE_TOKENS, Gathering
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.admission import Readmission
-from replicator.cluster.names.changes import Namespace
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.cache.listings import LEARNED_AT_ONCE
+from replicator.cluster.names.cache.trimming import Trimmer
 from replicator.cluster.names.cluster_catalog import ClusterCatalog
-from replicator.cluster.names.hard_mount import HardMount, MayWait
-from replicator.cluster.names.inode_writer import HolderChooser
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.listings import LEARNED_AT_ONCE
-from replicator.cluster.names.log_rights import LogRights
-from replicator.cluster.names.name_reader import CACHE_S
-from replicator.cluster.names.records import ROOT_PLACE, Found, decode, name_key
-from replicator.cluster.names.settling import Settler
-from replicator.cluster.names.subscriptions import Subscriptions
-from replicator.cluster.names.transactions import Transactions
-from replicator.cluster.names.trimming import Trimmer
-from replicator.cluster.names.unlisted import ImportNames
-from replicator.cluster.names.witness import read_note
+from replicator.cluster.names.lookup.name_reader import CACHE_S
+from replicator.cluster.names.lookup.unlisted import ImportNames
+from replicator.cluster.names.lost_by_etcd.settling import Settler
+from replicator.cluster.names.lost_by_etcd.witness import read_note
+from replicator.cluster.names.model.name_changes import Namespace
+from replicator.cluster.names.model.records import ROOT_PLACE, Found, decode, name_key
+from replicator.cluster.names.requests.after_lost_lease import Readmission
+from replicator.cluster.names.requests.hard_mount import HardMount, MayWait
+from replicator.cluster.names.requests.transactions import Transactions
+from replicator.cluster.names.rights.log_rights import LogRights
+from replicator.cluster.names.rights.subscriptions import Subscriptions
+from replicator.cluster.names.writing.inode_writer import HolderChooser
 from replicator.cluster.schema import BadRecord
 
 log = logging.getLogger("ckptfs.cluster")

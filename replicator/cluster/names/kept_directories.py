@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from fs.types import ROOT_INO
-from replicator.cluster.names.records import name_key
-from replicator.cluster.names.transactions import KEYS_PER_READ
+from replicator.cluster.names.model.records import name_key
+from replicator.cluster.names.requests.transactions import KEYS_PER_READ
 
 if TYPE_CHECKING:
     from replicator.cluster.names.cluster_metadata import ClusterMetadata

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from fs.errors import FsError
 from replicator.cluster.etcd import Etcd, EtcdError, Kv, Txn, Unavailable, WentBack, below
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.witness import Witness
+from replicator.cluster.names.lost_by_etcd.witness import Witness
 from replicator.cluster.schema import FORKS, HISTORY_KEY, HistoryRecord, decode, encode
 
 log = logging.getLogger("ckptfs.cluster")

@@ -18,11 +18,11 @@ from fs.cache.pins import Pin
 from fs.posix.snapshots import OpenSnapshots
 from fs.threads import in_slices
 from fs.types import InodeNumber
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.previous_logs import PreviousCopy
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import age_s, closed_ns
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.model.content_versions import age_s, closed_ns
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.model.version_origins import Origin
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy
 from replicator.replicas.fallback.copying import LogCopier, retrying_later
 from replicator.replicas.fallback.offers import Offers
 from replicator.replicas.locations import ReplicaLocations

@@ -27,9 +27,9 @@ from fs.storage.object_metadata import parse_metadata
 from fs.threads import run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import EtcdError
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.previous_logs import MAX_SYNCED, PreviousCopy, goes_on
-from replicator.cluster.names.records import Record
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.old_versions.previous_copies import MAX_SYNCED, PreviousCopy, goes_on
 from replicator.replicas.drafts import Draft
 from replicator.replicas.fallback.pieces import Pieces
 from replicator.replicas.locations import ReplicaLocations

@@ -1,6 +1,6 @@
 """Lets readers follow a file that another node appends to, as `tail -f` and TensorBoard do.
 
-A descriptor keeps its node id (replicator.cluster.names.inodes), and with passthrough the worker sees none of its
+A descriptor keeps its node id (replicator.cluster.names.cache.inodes), and with passthrough the worker sees none of its
 reads. So this node polls the records of open files that may grow, and appends the new bytes to their readers' backing
 files.
 
@@ -39,10 +39,10 @@ from fs.threads import in_slices, run_in_thread
 from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import EtcdError
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.previous_logs import goes_on
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import age_s
+from replicator.cluster.names.model.content_versions import age_s
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.model.version_origins import Origin
+from replicator.cluster.names.old_versions.previous_copies import goes_on
 from replicator.cluster.transport.messages import Refused
 from replicator.replicas.drafts import Draft, Space
 from replicator.replicas.fallback.copying import HASHED_BYTES_PER_S, MAX_PAUSE_S, LogCopier

@@ -26,10 +26,8 @@ from fs.threads import in_slices
 from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import EtcdError, Unavailable
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.inode_writer import HolderChooser
-from replicator.cluster.names.origins import pack_origin
-from replicator.cluster.names.previous_logs import PreviousCopy, goes_on
-from replicator.cluster.names.records import (
+from replicator.cluster.names.model.content_versions import arena_of
+from replicator.cluster.names.model.records import (
     FALLBACK_MARK,
     Place,
     Record,
@@ -40,7 +38,9 @@ from replicator.cluster.names.records import (
     place_of,
     replace,
 )
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.version_origins import pack_origin
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy, goes_on
+from replicator.cluster.names.writing.inode_writer import HolderChooser
 from replicator.cluster.transport.peer_client import PeerKey
 from replicator.replicas.fallback.copying import LogCopier
 from replicator.replicas.fallback.mates import find_mates, read_writers

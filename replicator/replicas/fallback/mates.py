@@ -8,10 +8,10 @@ from fs.types import InodeNumber
 from fs.writers.known import KnownWriters
 from fs.writers.writes import Writer
 from replicator.cluster.etcd import Etcd, below
-from replicator.cluster.names.journal_rows import rows_head
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.model.version_origins import Origin
+from replicator.cluster.names.requests.journal_rows import rows_head
 from replicator.replicas.fallback.plan import BURST_GAP_NS, SAVE_GAP_NS
 
 

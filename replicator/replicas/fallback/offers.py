@@ -13,11 +13,11 @@ from fs.metadata.object_table import ObjectTable
 from fs.storage.base import ObjectMissing
 from fs.storage.object_metadata import FILE, parse_metadata
 from fs.threads import for_each, run_in_thread
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.previous_logs import PreviousCopy
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import closed_ns
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.model.content_versions import closed_ns
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.model.version_origins import Origin
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy
 from replicator.cluster.transport.messages import PreviousRequest, Refused
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey
 from replicator.replicas.fallback.plan import File, Offer

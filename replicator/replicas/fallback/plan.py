@@ -20,10 +20,10 @@ from fs.metadata.sidecars import WRITE_AHEAD_LOGS, database_of
 from fs.metadata.usage import FileUse, usage_in
 from fs.types import InodeNumber
 from fs.writers.writes import Write, role_in_job
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.previous_logs import PreviousCopy, goes_on
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import arena_of, closed_ns
+from replicator.cluster.names.model.content_versions import arena_of, closed_ns
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.model.version_origins import Origin
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy, goes_on
 
 BURST_GAP_NS = 5 * 10**9  # between the files of one save, whichever processes write them
 SAVE_GAP_NS = 60 * 10**9  # between large files of one process, or of several ranks

@@ -25,8 +25,8 @@ from fs.metadata.paths import ObjectKeys
 from fs.metadata.usage import FileUse, usage_in, usage_of
 from fs.policy.grouping import Grouping
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.previous_logs import goes_on
-from replicator.cluster.names.versions import age_s
+from replicator.cluster.names.model.content_versions import age_s
+from replicator.cluster.names.old_versions.previous_copies import goes_on
 from replicator.cluster.transport.lateness import LATE_S
 from replicator.cluster.transport.peer_client import PAUSE_S
 from replicator.replicas.fallback.sync_requests import SyncRequests

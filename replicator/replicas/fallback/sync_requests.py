@@ -17,9 +17,9 @@ import trio
 from fs.storage.base import StoreError
 from fs.threads import Signal, run_in_thread
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.previous_logs import MAX_SYNCED, goes_on
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.old_versions.previous_copies import MAX_SYNCED, goes_on
 from replicator.cluster.transport.messages import CopySynced, PiecesRequest, Refused
 from replicator.cluster.transport.peer_client import CALL_S, PAUSE_S, PeerClient
 from replicator.replicas.fallback.pieces import Pieces, hash_pieces

@@ -27,10 +27,10 @@ from fs.storage.base import StoreError
 from fs.syscalls import is_only_open
 from fs.threads import run_in_thread
 from fs.types import InodeNumber
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.previous_logs import PreviousCopy, synced_label
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import closed_ns
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.model.content_versions import closed_ns
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy, synced_label
 from replicator.cluster.transport.lateness import LATE_S
 from replicator.cluster.transport.messages import GROWING, CopySynced, PiecesRequest, Refused
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey

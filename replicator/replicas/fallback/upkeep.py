@@ -8,10 +8,10 @@ import trio
 from fs.threads import in_slices
 from fs.types import InodeNumber
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.previous_logs import PreviousCopy
-from replicator.cluster.names.records import Record, name_key
-from replicator.cluster.names.versions import age_s
+from replicator.cluster.names.model.content_versions import age_s
+from replicator.cluster.names.model.records import Record, name_key
+from replicator.cluster.names.model.version_origins import Origin
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy
 from replicator.replicas.fallback.busy_files import BusyFiles
 from replicator.replicas.fallback.copying import LogCopier, retrying_later
 from replicator.replicas.fallback.lost_files import LostFiles

@@ -32,9 +32,9 @@ from fs.writers.journal import RECENT_DEATH_NS
 from replicator.cluster.etcd import RETRY_S, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.origins import Origin
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import arena_of, closed_ns
+from replicator.cluster.names.model.content_versions import arena_of, closed_ns
+from replicator.cluster.names.model.records import Record
+from replicator.cluster.names.model.version_origins import Origin
 from replicator.cluster.schema import node_key
 from replicator.cluster.transport.messages import ReachesEtcd
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey

@@ -20,8 +20,8 @@ from fs.storage.checksums import hash_file
 from fs.threads import Signal, in_slices, run_in_thread
 from replicator.cluster.etcd import RETRY_S, EtcdError, Kv, Txn, follow
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import Record
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
+from replicator.cluster.names.model.records import Record
 from replicator.cluster.transport.peer_client import PeerClient, PeerKey
 from replicator.replicas.locations import ReplicaLocations
 from replicator.replicas.replica_space import ReplicaSpace

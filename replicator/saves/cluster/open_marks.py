@@ -14,7 +14,7 @@ import trio
 from fs.checkpoints.records import Editor, OpenWriter, pack
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Txn, below
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.journal_rows import MAX_OPERATIONS, rows_head, send_with_rows
+from replicator.cluster.names.requests.journal_rows import MAX_OPERATIONS, rows_head, send_with_rows
 from replicator.saves.cluster.keys import EDITING, ENDED, WRITING, arena_key, value_of
 from replicator.saves.local_site import OwnFiles
 

@@ -16,7 +16,7 @@ import trio
 from fs.checkpoints.records import SavedFile, pack, series_id
 from fs.checkpoints.save import Save
 from replicator.cluster.etcd import Etcd, Txn, below
-from replicator.cluster.names.versions import arena_of, closed_ns
+from replicator.cluster.names.model.content_versions import arena_of, closed_ns
 from replicator.cluster.schema import node_key
 from replicator.saves.book import KeptSeries
 from replicator.saves.cluster.keys import VACANCY_FILES, VACANCY_NEWS, VACANCY_OPEN, value_of

@@ -7,7 +7,7 @@ from fs.safety_times import RETURN_S
 from fs.threads import Signal, in_slices
 from fs.writers.known import KnownWriters
 from replicator.cluster.etcd import Etcd, Kv, Txn, below, follow
-from replicator.cluster.names.journal_rows import WRITERS, rows_head
+from replicator.cluster.names.requests.journal_rows import WRITERS, rows_head
 from replicator.saves.cluster.keys import parse_arena_key
 
 KEPT_NS = int(RETURN_S) * 10**9  # a suspended node must still find its successor

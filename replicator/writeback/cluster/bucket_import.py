@@ -58,7 +58,7 @@ from fs.storage.store_size import is_large_directory
 from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_NUMBER, Attr, InodeNumber
 from replicator.cluster.etcd import Etcd, Kv, Txn, Unavailable, below
-from replicator.cluster.names import records
+from replicator.cluster.names.model import records
 from replicator.cluster.schema import IMPORTED_KEY, UNLISTED_KEY
 from replicator.writeback.cluster.store_records import encode_object
 

@@ -17,9 +17,9 @@ from fs.storage.base import as_directory
 from fs.storage.object_metadata import parse_metadata
 from fs.types import Attr, InodeNumber
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Txn, below
-from replicator.cluster.names import records
-from replicator.cluster.names.directory_recalls import DirectoryRecalls
-from replicator.cluster.names.versions import arena_of, version_above
+from replicator.cluster.names.model import records
+from replicator.cluster.names.model.content_versions import arena_of, version_above
+from replicator.cluster.names.requests.directory_recalls import DirectoryRecalls
 from replicator.writeback.cluster.bucket_import import put_name
 from replicator.writeback.cluster.leader import Leader
 from replicator.writeback.cluster.store_records import encode_object

@@ -30,8 +30,8 @@ from fs.storage.object_metadata import PREFIX, key_bytes, key_part, parse_metada
 from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_INO, Attr, InodeNumber
 from replicator.cluster.etcd import Unavailable
-from replicator.cluster.names import records
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
+from replicator.cluster.names.model import records
 from replicator.writeback.change_notices import ChangeNotices
 from replicator.writeback.cluster.bucket_import import CALLS_AT_ONCE, ENTRIES_AT_ONCE, put_name
 from replicator.writeback.cluster.leader import Leader

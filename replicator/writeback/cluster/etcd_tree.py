@@ -6,8 +6,8 @@ from fs.storage.object_metadata import key_part
 from fs.types import ROOT_NUMBER, InodeNumber
 from replicator.cluster import schema
 from replicator.cluster.etcd import Etcd, below
-from replicator.cluster.names import records
-from replicator.cluster.names.records import Place, Record
+from replicator.cluster.names.model import records
+from replicator.cluster.names.model.records import Place, Record
 from replicator.cluster.schema import StoredObjectRecord
 
 

@@ -35,7 +35,7 @@ from fs.types import InodeNumber
 from replicator.cluster.etcd import RETRY_S, Etcd, EtcdError, Kv, Txn, Unavailable, below, follow
 from replicator.cluster.gathering import Gathering
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.records import object_key, object_of
+from replicator.cluster.names.model.records import object_key, object_of
 from replicator.cluster.schema import (
     FORMER,
     GENERATION_KEY,

@@ -25,7 +25,7 @@ from fs.types import Attr
 from replicator.cluster.etcd import EtcdError
 from replicator.cluster.membership import Membership
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.versions import arena_of
+from replicator.cluster.names.model.content_versions import arena_of
 from replicator.cluster.transport.messages import (
     MAX_SMALL_FILES,
     SMALL_FILE_BYTES,

@@ -13,7 +13,7 @@ from fs.metadata.object_table import StoredObject
 from fs.storage.checksums import Digests
 from fs.types import InodeNumber
 from replicator.cluster.etcd import Kv
-from replicator.cluster.names.records import object_key, object_of
+from replicator.cluster.names.model.records import object_key, object_of
 from replicator.cluster.schema import StoredObjectRecord, decode, encode
 from replicator.writeback.change_notices import ChangeNotices
 from replicator.writeback.context import TransferContext

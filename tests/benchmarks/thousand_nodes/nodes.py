@@ -19,7 +19,7 @@ from fs.threads import for_each
 from fs.types import FH_INO_MASK
 from mount.system.run_dir import loopback_secret
 from replicator.cluster.etcd import Etcd, Kv, Txn, follow
-from replicator.cluster.names import records
+from replicator.cluster.names.model import records
 from replicator.cluster.schema import (
     NODES,
     RULES_KEY,

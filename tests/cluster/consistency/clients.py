@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from replicator.cluster.names.directory_rights import EVIDENCE
+from replicator.cluster.names.rights.directory_rights import EVIDENCE
 from tests.cluster.consistency.history import Operation, Recorder
 from tests.cluster.healing import probes
 from tests.cluster.healing.layout import RUN, step_of

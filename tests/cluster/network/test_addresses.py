@@ -54,7 +54,7 @@ def test_node_beside_etcd_advertises_a_reachable_address(network, etcd_listens, 
 LISTEN = """
 import sys, types
 from fs.errors import CkptfsError
-from mount.daemon.bootstrap.own_address import chosen_host
+from mount.forming.own_address import chosen_host
 from mount.node.cluster.joining import _listen
 for text in sys.argv[1:]:
     try:

@@ -16,7 +16,7 @@ DEFAULT = f"{TWO_NETWORKS}; route add default via 10.9.1.9"
 NODE = """
 import sys, types
 from fs.storage.aliases import AliasedStore
-from mount.daemon.bootstrap.own_address import Address, choose
+from mount.forming.own_address import Address, choose
 hop, contact = sys.argv[1:]
 store = AliasedStore(types.SimpleNamespace(next_hop=lambda: (hop, 9000))) if hop else None
 print(choose("", None, [Address(contact, 9470)] if contact else [], store).host)

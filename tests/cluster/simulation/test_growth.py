@@ -7,7 +7,7 @@ import trio
 
 from mount.daemon import worker
 from replicator.cluster.gathering import Gathering
-from replicator.cluster.names.records import Found, name_key
+from replicator.cluster.names.model.records import Found, name_key
 from tests.cluster.simulation.growth import BURST, DATA, LAYOUTS, REST_S, measure
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
@@ -39,7 +39,7 @@ def test_no_inode_stays_if_many_deletions_overtake_the_watch_of_names(monkeypatc
         assert not any(map(holder.parts.vfs.index.attr, inos))
 
     monkeypatch.setattr(Gathering, "gather", gather)
-    monkeypatch.setattr("replicator.cluster.names.cache._MAX_REMOVED", 2)
+    monkeypatch.setattr("replicator.cluster.names.cache.record_cache._MAX_REMOVED", 2)
     run(story, has_store=True)
 
 

@@ -15,7 +15,7 @@ from fs.storage.manifests import LESSONS_KEY, Manifest
 from fs.storage.object_metadata import parse_metadata
 from fs.types import ROOT_NUMBER
 from replicator.cluster.etcd import below
-from replicator.cluster.names.records import decode, place_of
+from replicator.cluster.names.model.records import decode, place_of
 from replicator.saves.history.archive import HISTORY_KEY
 
 

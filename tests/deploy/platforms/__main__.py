@@ -72,7 +72,7 @@ def on_etcd(programs: Path) -> bool:
         "tests/replicator/cluster/test_etcd.py",
         "tests/replicator/cluster/test_etcd_large_answers.py",
         "tests/replicator/cluster/test_etcd_space.py",
-        "tests/mount/bootstrap/test_members.py::test_cluster_outlives_its_first_node_and_its_quorum",
+        "tests/mount/forming/test_members.py::test_cluster_outlives_its_first_node_and_its_quorum",
         "tests/cluster/network/test_etcd_ports.py",
         "tests/cluster/namespace/test_etcd_restore.py::test_node_that_only_read_restores_the_same_snapshot_twice",
     )

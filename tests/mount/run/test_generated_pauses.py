@@ -13,7 +13,7 @@ import pytest
 
 from fs.fuse.exit_status import read_proc
 from mount.system.run_dir import RunDir
-from replicator.cluster.names.name_reader import CACHE_S
+from replicator.cluster.names.lookup.name_reader import CACHE_S
 from tests.cluster.simulation.pauses import call_bare, contents, script_of
 from tests.mount.run.test_cluster import with_etcd
 from tests.support import harness

@@ -9,7 +9,7 @@ import trio
 
 from fs.errors import FsError
 from replicator.cluster.etcd import Unavailable
-from replicator.cluster.names.records import Unknown, View, name_key, names_head
+from replicator.cluster.names.model.records import Unknown, View, name_key, names_head
 from tests.support.nodes.etcd_model import ModelClient
 
 

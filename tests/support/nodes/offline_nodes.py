@@ -28,8 +28,8 @@ from mount.node.cluster.joining import ClusterAccess
 from replicator.cluster.cluster_state import ClusterState, Identity
 from replicator.cluster.etcd import Etcd
 from replicator.cluster.joining import JoinRequest, join
-from replicator.cluster.names.kept_versions import KeptVersions
-from replicator.cluster.names.name_reader import CACHE_S
+from replicator.cluster.names.lookup.name_reader import CACHE_S
+from replicator.cluster.names.old_versions.kept_versions import KeptVersions
 from replicator.cluster.transport.loopback import LoopbackSecret
 from tests.support.nodes.durable_node import resources_of
 from tests.support.nodes.etcd_model import EtcdModel, ModelClient

@@ -28,7 +28,7 @@ from fs.types import ROOT_INO, Attr
 from mount.node.builder import build_worker
 from replicator.cluster.cluster_state import ClusterState, Identity
 from replicator.cluster.etcd import Etcd
-from replicator.cluster.names.records import Found, Record, encode, name_key
+from replicator.cluster.names.model.records import Found, Record, encode, name_key
 from replicator.cluster.schema import NodeRecord
 from replicator.cluster.transport import lateness
 from tests.support.nodes.durable_node import resources_of

@@ -10,11 +10,13 @@ import trio
 
 from fs.errors import CkptfsError
 from fs.storage.base import OWNER_KEY, StoreError, StoreRefused
-from mount.daemon.bootstrap import certificates, protocol, store_proof
-from mount.daemon.bootstrap.certificates import Authority
-from mount.daemon.bootstrap.server import REFUSALS
-from mount.daemon.bootstrap.state_dir import Address
-from mount.daemon.bootstrap.store_proof import JobBoard, StoreProof
+from mount.forming import protocol
+from mount.forming.admission import store_proof
+from mount.forming.admission.server import REFUSALS
+from mount.forming.admission.store_proof import JobBoard, StoreProof
+from mount.forming.state import certificates
+from mount.forming.state.certificates import Authority
+from mount.forming.state.state_dir import Address
 from mount.run.team.late_join import LateAdmission
 from mount.system.shared_state import AGENT_FILE
 from tests.mount.run.meeting.test_launchers import EXCHANGE, LOOPBACK, board_of

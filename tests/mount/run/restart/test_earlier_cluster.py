@@ -9,7 +9,7 @@ from fs.storage.directory.store import DirectoryStore
 from fs.storage.object_metadata import PREFIX
 from mount.run.restart.earlier_cluster import _ClusterRam
 from mount.run.restart.store_changes import compare_ram
-from replicator.cluster.names.records import Record
+from replicator.cluster.names.model.records import Record
 from replicator.cluster.schema import StoredObjectRecord
 from replicator.writeback.cluster.etcd_tree import EtcdTree
 

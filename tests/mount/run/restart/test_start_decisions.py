@@ -12,11 +12,12 @@ from fs.storage.base import StoreRefused
 from fs.storage.boards import board_in_store
 from fs.storage.owner import Owner, release_ended
 from mount.config.settings import check_node
-from mount.daemon.bootstrap import certificates, own_address
-from mount.daemon.bootstrap.etcd_process import EtcdProcess
-from mount.daemon.bootstrap.raft_log import WAL, RaftLog
-from mount.daemon.bootstrap.state_dir import NodeConfig, StateDir
-from mount.daemon.bootstrap.tokens import JoinToken
+from mount.forming import own_address
+from mount.forming.etcd.etcd_process import EtcdProcess
+from mount.forming.state import certificates
+from mount.forming.state.raft_log import WAL, RaftLog
+from mount.forming.state.state_dir import NodeConfig, StateDir
+from mount.forming.state.tokens import JoinToken
 from mount.run.claiming import claim as claims
 from mount.run.restart.offers import Ram, RamOffer, plan_start
 from mount.run.scheduler.step import find_step

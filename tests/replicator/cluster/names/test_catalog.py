@@ -13,18 +13,18 @@ from fs.errors import FsError
 from fs.metadata.database import Index
 from fs.types import FH_INO_MASK, ROOT_INO, Op
 from replicator.cluster.etcd import Txn, TxnResult
-from replicator.cluster.names.cache import RecordCache
-from replicator.cluster.names.listed_files import REPEAT_S
-from replicator.cluster.names.listings import LISTING_KEPT_S
-from replicator.cluster.names.name_reader import CACHE_S
-from replicator.cluster.names.records import (
+from replicator.cluster.names.cache.listings import LISTING_KEPT_S
+from replicator.cluster.names.cache.record_cache import RecordCache
+from replicator.cluster.names.lookup.listed_files import REPEAT_S
+from replicator.cluster.names.lookup.name_reader import CACHE_S
+from replicator.cluster.names.model.records import (
     Found,
     Record,
     encode,
     name_key,
     replace,
 )
-from replicator.cluster.names.transactions import SLOTS
+from replicator.cluster.names.requests.transactions import SLOTS
 from tests.support.mock_clock import run_on_mock_clock
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, ModelCache, Node
@@ -132,7 +132,7 @@ def test_unused_names_are_dropped_and_read_again(tmp_path: Path, monkeypatch) ->
         fh = await two.vfs.open((await two.find("d/7")).ino, os.O_RDONLY, OP)
         await two.read_file("d/8")
         await trio.sleep(LISTING_KEPT_S + 1)
-        monkeypatch.setattr("replicator.cluster.names.trimming.MAX_NAMES", 10)
+        monkeypatch.setattr("replicator.cluster.names.cache.trimming.MAX_NAMES", 10)
         await two.metadata.trimmer.trim()
         left = {path for path, _ in two.known()}
         assert {"d", "d/7", "d/8"} <= left

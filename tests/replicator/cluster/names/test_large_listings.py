@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from replicator.cluster.names import listings, name_reader
+from replicator.cluster.names.cache import listings
+from replicator.cluster.names.lookup import name_reader
 from tests.replicator.cluster.names.test_catalog import in_cluster
 from tests.support.nodes.offline_nodes import Node
 
@@ -69,7 +70,7 @@ def test_no_step_grows_with_the_directory(tmp_path: Path) -> None:
 
 
 def test_names_are_not_trimmed_during_a_listing(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("replicator.cluster.names.trimming.MAX_NAMES", 0)
+    monkeypatch.setattr("replicator.cluster.names.cache.trimming.MAX_NAMES", 0)
 
     async def scenario(one: Node, two: Node) -> None:
         async def trim() -> None:

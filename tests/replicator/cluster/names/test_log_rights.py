@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from fs.storage.base import ObjectMissing
-from replicator.cluster.names.log_rights import KEEP_S
-from replicator.cluster.names.name_reader import CACHE_S
+from replicator.cluster.names.lookup.name_reader import CACHE_S
+from replicator.cluster.names.rights.log_rights import KEEP_S
 from tests.support.tiers import by_tier
 from tests.support.virtual.clock import LATENESS
 from tests.support.virtual.cluster import LEASE_S, run

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from fs.types import RENAME_NOREPLACE, ROOT_INO
-from replicator.cluster.names.records import (
+from replicator.cluster.names.model.records import (
     Place,
     decode,
     place_of,

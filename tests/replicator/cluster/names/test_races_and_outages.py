@@ -14,7 +14,7 @@ import trio
 from fs.metadata.catalog import EditRefused
 from fs.types import ROOT_INO
 from replicator.cluster.etcd import Txn, TxnResult, Unavailable
-from replicator.cluster.names.records import name_key, sub_key, time_key, where_key
+from replicator.cluster.names.model.records import name_key, sub_key, time_key, where_key
 from replicator.cluster.schema import node_key
 from tests.replicator.cluster.names.test_offline_simulation import Cluster, until_online
 from tests.support.mock_clock import run_on_mock_clock

@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from fs.fuse.pending_calls import PendingCalls
-from replicator.cluster.names import scans
-from replicator.cluster.names.scans import is_in_call
+from replicator.cluster.names.lookup import scans
+from replicator.cluster.names.lookup.scans import is_in_call
 from tests.support.nodes.etcd_model import EtcdModel
 from tests.support.nodes.offline_nodes import OP, Node
 

@@ -7,7 +7,7 @@ import time
 
 from fs.errors import FsError
 from fs.types import ROOT_NUMBER
-from replicator.cluster.names.records import name_key
+from replicator.cluster.names.model.records import name_key
 from tests.replicator.cluster.names.test_offline_simulation import until_online
 from tests.replicator.cluster.names.test_races_and_outages import with_nodes
 

@@ -5,7 +5,12 @@ import time
 import pytest
 
 from replicator.cluster.joining import MAX_ARENAS
-from replicator.cluster.names.versions import age_s, arena_of, next_version, version_above
+from replicator.cluster.names.model.content_versions import (
+    age_s,
+    arena_of,
+    next_version,
+    version_above,
+)
 
 ARENAS = (1, 4096, 4097, MAX_ARENAS - 1)
 

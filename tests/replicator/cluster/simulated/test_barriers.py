@@ -12,8 +12,8 @@ import stat
 import pytest
 import trio
 
-from replicator.cluster.names.name_reader import CACHE_S
-from replicator.cluster.names.subscriptions import LEASE_S, Subscriptions
+from replicator.cluster.names.lookup.name_reader import CACHE_S
+from replicator.cluster.names.rights.subscriptions import LEASE_S, Subscriptions
 from tests.support.tiers import by_tier
 from tests.support.virtual.cluster import run
 

@@ -12,8 +12,12 @@ import trio
 from msgspec.structs import replace
 
 from mount.node.cluster.presence import Presence
-from replicator.cluster.names.directory_recalls import REST_S, TERM_S
-from replicator.cluster.names.directory_rights import EVIDENCE, NAMES_PER_LOOKUP, DirectoryRights
+from replicator.cluster.names.requests.directory_recalls import REST_S, TERM_S
+from replicator.cluster.names.rights.directory_rights import (
+    EVIDENCE,
+    NAMES_PER_LOOKUP,
+    DirectoryRights,
+)
 from tests.replicator.cluster.simulated.test_barriers import (
     FIRST_SEED,
     counting,

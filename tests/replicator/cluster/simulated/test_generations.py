@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from mount.daemon.bootstrap import succession
+from mount.forming.etcd import next_generation
 from replicator.cluster.etcd import Kv, Txn
 from replicator.cluster.schema import HISTORY_KEY
 from tests.cluster.simulation.ledger import tree_of
@@ -18,8 +18,8 @@ KEEPING = "write", "rename", "read"
 
 @pytest.fixture(autouse=True)
 def _without_prefix(monkeypatch):
-    monkeypatch.setattr(succession, "PREFIX", b"")
-    monkeypatch.setattr(succession, "_ERA", HISTORY_KEY)
+    monkeypatch.setattr(next_generation, "PREFIX", b"")
+    monkeypatch.setattr(next_generation, "_ERA", HISTORY_KEY)
 
 
 class PrivateClient:
@@ -48,9 +48,9 @@ class Copy:
         model = server.model
         if self._is_spare:
             rows = sorted(self._keys.items(), key=lambda item: item[1][2])
-            for txn in succession._in_transactions({key: row[0] for key, row in rows}):
+            for txn in next_generation._in_transactions({key: row[0] for key, row in rows}):
                 model.txn(txn)
-            await succession._fork(PrivateClient(model), self._revision)
+            await next_generation._fork(PrivateClient(model), self._revision)
         else:
             model.keys.update(self._keys)
             model.revision = model.compacted = self._revision
@@ -120,7 +120,7 @@ def test_nodes_keep_exactly_their_files(seed):
             for _ in range(rng.choice([1, 1, 3])):
                 await copy.replace(cluster.etcd)
                 client = PrivateClient(cluster.etcd.model)
-                await succession._fork(client, cluster.etcd.model.revision)
+                await next_generation._fork(client, cluster.etcd.model.revision)
                 history, cluster.etcd.is_up = (await client.get(HISTORY_KEY))[0], True
                 await cluster.sleep(rng.uniform(0, 8))
                 copy = Copy(cluster.etcd.model, is_spare=False)

@@ -6,9 +6,9 @@ import itertools
 import pytest
 import trio
 
-from replicator.cluster.names import trimming
+from replicator.cluster.names.cache import trimming
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
-from replicator.cluster.names.records import name_key
+from replicator.cluster.names.model.records import name_key
 from tests.benchmarks.many_names import fill_etcd, until_published
 from tests.cluster.simulation.growth import REST_S
 from tests.replicator.cluster.names.test_large_listings import StepCosts
@@ -37,7 +37,7 @@ def restore(cluster, backup):
 
 
 def test_no_step_of_a_takeover_grows_with_the_names(monkeypatch):
-    monkeypatch.setattr("replicator.cluster.names.listings.LEARNED_AT_ONCE", 16)
+    monkeypatch.setattr("replicator.cluster.names.cache.listings.LEARNED_AT_ONCE", 16)
     ticks = itertools.count()  # slices end by this clock
     monkeypatch.setattr(VirtualClock, "perf_counter", lambda clock: next(ticks) / 10_000)
 

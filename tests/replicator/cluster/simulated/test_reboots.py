@@ -8,7 +8,7 @@ import trio
 from fs.errors import CkptfsError
 from mount.config.settings import Settings
 from mount.control.handlers.drain import drain_before_exit
-from replicator.cluster.names.records import replace
+from replicator.cluster.names.model.records import replace
 from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.tiers import mostly_long

@@ -32,8 +32,8 @@ from fs.storage.base import StoreError
 from fs.storage.checksums import digest
 from fs.types import ROOT_INO, Attr
 from mount.cli.cluster import make_authority, make_node
-from replicator.cluster.names.inodes import Inodes
-from replicator.cluster.names.kept_versions import KeptVersions
+from replicator.cluster.names.cache.inodes import Inodes
+from replicator.cluster.names.old_versions.kept_versions import KeptVersions
 from replicator.cluster.schema import NodeId
 from replicator.cluster.transport import link as link_module
 from replicator.cluster.transport import peer_client as peers_module

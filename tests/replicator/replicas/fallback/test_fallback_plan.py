@@ -4,10 +4,10 @@ import random
 import stat
 
 from fs.writers.writes import Kind, Write
-from replicator.cluster.names.origins import Origin, pack_origin
-from replicator.cluster.names.previous_logs import PreviousCopy
-from replicator.cluster.names.records import Record, replace
-from replicator.cluster.names.versions import ARENA_BITS, closed_ns
+from replicator.cluster.names.model.content_versions import ARENA_BITS, closed_ns
+from replicator.cluster.names.model.records import Record, replace
+from replicator.cluster.names.model.version_origins import Origin, pack_origin
+from replicator.cluster.names.old_versions.previous_copies import PreviousCopy
 from replicator.replicas.fallback.plan import File, Offer, find_units, plan_unit
 
 

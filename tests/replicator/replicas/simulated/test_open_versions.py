@@ -9,7 +9,7 @@ import trio
 
 from fs.storage.base import SPARE
 from fs.types import Change, SpaceUse
-from replicator.cluster.names.remote_readers import GRACE_S
+from replicator.cluster.names.old_versions.remote_readers import GRACE_S
 from replicator.cluster.transport.messages import HoldRequest, ProtocolError, encode, take_message
 from replicator.replicas.hold_requests import EXPIRY_CHECK_S, MAX_VERSIONS
 from tests.support.virtual.cluster import LEASE_S, run

@@ -11,7 +11,7 @@ from fs.checkpoints.records import SavedFile, SeriesRecord
 from fs.checkpoints.save import Save, SaveListing
 from fs.checkpoints.saves import SaveHistory
 from replicator.cluster.etcd import Etcd, Txn
-from replicator.cluster.names.versions import next_version
+from replicator.cluster.names.model.content_versions import next_version
 from replicator.cluster.schema import node_key
 from replicator.saves.book import KeptSeries
 from replicator.saves.cluster.vacancies import SAME_JOB_NS, Vacancies, part_of

@@ -14,7 +14,7 @@ from fs.types import Attr
 from replicator.cluster.cluster_state import ClusterState
 from replicator.cluster.etcd import Etcd, Txn
 from replicator.cluster.membership import Membership
-from replicator.cluster.names.records import copy_key, decode, encode, name_key, object_of
+from replicator.cluster.names.model.records import copy_key, decode, encode, name_key, object_of
 from replicator.cluster.schema import WRITER_KEY, NodeRecord, node_key
 from replicator.replicas.locations import ReplicaLocations
 from replicator.replicas.replica_space import ReplicaSpace

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from replicator.cluster.names import lost_lines
+from replicator.cluster.names.old_versions import lost_lines
 from tests.replicator.replicas.simulated.test_lost_versions import start, warnings
 from tests.replicator.replicas.simulated.test_sync_order import EDIT, LARGE, NEW, SyncedFile, lose
 from tests.support.virtual.cluster import run

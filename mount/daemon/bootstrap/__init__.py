@@ -1,1 +1,0 @@
-"""Forms and heals clusters that run their own etcd and certificate authority. Start with decision.py."""

@@ -1,0 +1,1 @@
+"""Which cluster owns the store: a node founds one, joins, waits, takes over or follows."""

@@ -1,0 +1,1 @@
+"""This node's copy of the records that it uses."""

@@ -1,0 +1,1 @@
+"""Looks up names and attributes, and lists directories."""

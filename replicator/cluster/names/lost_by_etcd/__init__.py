@@ -1,0 +1,1 @@
+"""Notices that etcd has lost changes, and makes those of this node again."""

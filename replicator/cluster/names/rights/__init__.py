@@ -1,0 +1,1 @@
+"""What lets a node answer from its cache, without asking etcd."""

@@ -1,0 +1,1 @@
+"""Publishes the new files, versions and attributes of this node."""
