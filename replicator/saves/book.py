@@ -748,6 +748,15 @@ class SeriesBook:
         """Other programs are still copying the checkpoints of these keys into the store."""
         self.half_copied = keys
 
+    def note_rejected(self, save: WholeSave) -> None:
+        """The job has deleted the store's safe save, and gone back to an earlier one."""
+        self.rejected |= {one.ino for one in (*save.files, *save.directories)}
+
+    def take_rejected(self) -> set[InodeNumber]:
+        """Returns the inodes of such saves once, for their deletion in the store."""
+        rejected, self.rejected = self.rejected, set()
+        return rejected
+
     # recoveries
 
     @contextlib.contextmanager

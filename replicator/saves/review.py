@@ -358,9 +358,7 @@ class Reviewer:
             if tier.safe and was_rejected(tier.safe, series, self._book, self._names):
                 has_newer = False  # the one before it is safe again
                 if tier.safe == record.store.safe:
-                    self._book.rejected |= {
-                        one.ino for one in (*tier.safe.files, *tier.safe.directories)
-                    }
+                    self._book.note_rejected(tier.safe)
             tier = TierRecord(tier.safe, tier.target and self.available(tier.target))
             return partial(choose_target, tier, complete, has_newer=has_newer)
 

@@ -185,8 +185,7 @@ class EarlyDeletions:
     async def find(self, units: Iterable[str]) -> dict[str, Difference]:
         """Returns the early deletions of some units, whose rounds are busy."""
         transfer, differences = self._transfer, self._differences
-        while self._schedule.book.rejected:
-            ino = transfer.index.node_ids.node(self._schedule.book.rejected.pop())
+        for ino in map(transfer.index.node_ids.node, self._schedule.book.take_rejected()):
             for row in transfer.objects.of(ino):
                 self._overdue.setdefault(differences.unit_of(row.key), set()).add(row.ino)
         if not (units := set(units)):
