@@ -23,7 +23,6 @@ from replicator.cluster.names.cache.etcd_access import EtcdAccess
 from replicator.cluster.names.cache.inodes import Inodes
 from replicator.cluster.names.lookup.listed_files import ListedFiles
 from replicator.cluster.names.lookup.name_reader import NameReader
-from replicator.cluster.names.lookup.scans import Scans
 from replicator.cluster.names.lookup.unlisted import ImportNames, UnlistedDirectories
 from replicator.cluster.names.model.content_versions import next_version
 from replicator.cluster.names.model.name_changes import Namespace
@@ -85,8 +84,7 @@ class ClusterCatalog:
             access, transactions, inodes, rights, self.directories, subscriptions, calls, cache_s
         )
         self.read_names, self.scan, self.refresh = reader.listed, reader.scan, reader.refresh
-        self._scans = Scans(access, reader, inodes, calls)
-        self.open_directory = self._scans.open_directory
+        self.open_directory = reader.open_directory
         self._unlisted = UnlistedDirectories(access, inodes.cache, import_names)
         self.read_inode, self.read_path = reader.read_inode, reader.read_path
         self.read_unknown, self.read_old_names = reader.read_unknown, reader.read_old_names
@@ -123,11 +121,11 @@ class ClusterCatalog:
 
     async def lookup(self, parent: int, name: bytes, request: int = 0) -> Attr | None:
         was_unlisted = self.is_unlisted(parent)  # its import may end during the lookup
-        found, is_early = await self._scans.look_up(parent, name, request)
+        found = await self.reader.look_up(parent, name, request)
         if found is None and (was_unlisted or self.is_unlisted(parent)):
             await self._unlisted.import_name(self._inodes.ino(parent), name)
             found = await self.reader.look_up(parent, name, request)
-        if found is not None and request and not is_early:  # only that renews the kernel's entry
+        if found is not None and request:  # only that renews the kernel's entry
             self._listed.note_lookup(found, (parent, name), request)
         return found
 

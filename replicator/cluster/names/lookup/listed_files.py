@@ -7,6 +7,7 @@ Invariant: no listing fails the repeated open, also if it comes between that loo
 
 import errno
 import math
+import os
 import stat
 from collections import OrderedDict
 
@@ -18,10 +19,24 @@ from fs.types import Attr, DirEntry
 from replicator.cluster.names.cache.etcd_access import MAX_REMEMBERED, EtcdAccess
 from replicator.cluster.names.cache.inodes import Inodes
 from replicator.cluster.names.lookup.name_reader import NameReader
-from replicator.cluster.names.lookup.scans import RENAME_CALLS, is_in_call
 from replicator.cluster.names.model.records import Place
 
 REPEAT_S = 10.0  # the kernel has repeated an open by then
+_RENAME_CALLS = {"x86_64": (82, 264, 316), "aarch64": (38, 276)}.get(os.uname().machine, ())
+
+
+def _is_renaming(thread: int) -> bool:
+    """Returns whether /proc shows a thread in rename(2)."""
+    for _ in range(3):
+        try:
+            with open(f"/proc/{thread}/syscall", "rb", buffering=0) as file:
+                number = file.read(16).partition(b" ")[0]
+        except OSError:
+            return False
+        if number.isdigit():
+            return int(number) in _RENAME_CALLS
+        os.sched_yield()  # it has not begun to wait for its answer yet
+    return False
 
 
 class ListedFiles:
@@ -81,7 +96,7 @@ class ListedFiles:
         thread, asked = self._calls.pid_of(request), (attr.ino, place)
         refused, is_repeated = self._refused.pop(thread, (asked, False))
         is_due = is_renamed and not (is_repeated and refused == asked)
-        if is_due and is_in_call(thread, RENAME_CALLS) and self._calls.creates(request, place[1]):
+        if is_due and _is_renaming(thread) and self._calls.creates(request, place[1]):
             self._refused[thread] = asked, False
             raise FsError(errno.ESTALE)
         if refused != asked:

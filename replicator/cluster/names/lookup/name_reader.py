@@ -2,7 +2,7 @@
 
 Invariants:
 - A lookup and an open see every change that was acknowledged before they began, on any node. Only the attributes of a
-  directory, and stat() after a listing (also replicator.cluster.names.lookup.scans), may be up to *cache_s* old.
+  directory, and stat() after a listing, may be up to *cache_s* old.
 - The name of a directory is cached for as long, but other nodes report its removal
   (replicator.cluster.names.rights.subscriptions).
 - A lookup reads the name and, in the same request, all directory names above it. If a directory has been replaced, the
@@ -303,8 +303,8 @@ class NameReader:
         self._note_time(self._read_s, inos, reading.began_s)
 
     async def _read_directories(
-        self, directories: Mapping[InodeNumber, Place], keys: Iterable[bytes] = ()
-    ) -> Reading:
+        self, directories: Mapping[InodeNumber, Place], keys: Iterable[bytes]
+    ) -> None:
         """Reads the names of directories and further keys, and caches these names."""
         parents = {ino: place[0] for ino, place in directories.items()}
         above = {*parents.values()}
@@ -316,26 +316,6 @@ class NameReader:
         if reading.found:
             self._inodes.learn(reading.found)
         self._subscriptions.cache(reading, parents)
-        return reading
-
-    async def read_in(self, directories: Mapping[InodeNumber, Place], name: bytes) -> float:
-        """Reads a name in many directories, and those of them that are about to expire. Raises EtcdError.
-
-        Returns the time until which all of that counts as recent.
-        """
-        now_s = trio.current_time()
-        old_s = now_s - self._cache_s / 2
-        old = [ino for ino in directories if self._read_s.get(ino, float("-inf")) <= old_s]
-        since_s = min((self._read_s[ino] for ino in directories.keys() - old), default=now_s)
-        renewed = {name_key(directories[ino]): ino for ino in old}
-        keys = [*renewed, *(name_key((ino, name)) for ino in directories)]
-        async for part in in_parts(keys, KEYS_PER_READ):
-            reading = await self._read_directories(
-                {renewed[key]: place_of(key) for key in part if key in renewed},
-                [key for key in part if key not in renewed],
-            )
-            await self._read_details(list(part), [], reading, recalls=True)
-        return since_s + self._cache_s
 
     def _knows_names_of(self, ino: InodeNumber) -> bool:
         return {*self._cache.places(ino)} == {*self._cache.where(ino)}
