@@ -305,8 +305,7 @@ class Copies(CacheOwner):
         if self._cluster is None:
             return 0
         replicas = self._cluster.replicas
-        freed_bytes = replicas.space.drop_early(need_bytes)
-        freed_bytes += replicas.previous_copies.free(need_bytes - freed_bytes)
+        freed_bytes = replicas.previous_copies.free(need_bytes)
         return freed_bytes + await replicas.space.drop_replicas(
             need_bytes - freed_bytes, is_forecast=is_forecast
         )

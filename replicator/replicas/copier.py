@@ -21,7 +21,6 @@ import trio
 from trio.lowlevel import ParkingLot
 
 from fs.cache.downloads.fetcher import Fetcher
-from fs.cache.downloads.partial_file import Guess
 from fs.cache.replica_reader import HASHING_POLL_S, MIN_HASHED_BYTES_S, StillHashing
 from fs.errors import FsError
 from fs.storage.base import StoreError
@@ -473,25 +472,12 @@ class ReplicaCopier:
             self._lost.add(number)
             raise CopyPostponed("no live node has it")
         await self._load_digests(ino, attr.version)
-        with contextlib.ExitStack() as reservation:
-            await self._prepare(number, attr, reservation)
-            await self._fetcher.ensure_cached(ino)
-
-    async def _prepare(self, number: InodeNumber, attr: Attr, stack: contextlib.ExitStack) -> None:
-        """Reserves space for a replica until *stack* ends, and gives it the matching pieces of its early copy."""
-        ino, reserved = attr.ino, self._metadata.open_files.arena.replicas
-        if (draft := self._space.early.pop(number, None)) is not None:
-            with contextlib.closing(draft):
-                draft.stop()
-                rest_bytes = max(0, attr.size - draft.fetched_bytes)
-                if draft.checksums and await self._space.reserve(ino, rest_bytes, is_previous=True):
-                    stack.callback(self._space.release, ino)
-                    await self._fetcher.adopt(ino, Guess(draft.fd, draft.checksums))
-                    reserved[ino] = attr.size  # its backing file counts towards this
-                    return
         if not await self._space.reserve(ino, attr.size):
             raise CopyPostponed("not enough free memory on this node")
-        stack.callback(self._space.release, ino)
+        try:
+            await self._fetcher.ensure_cached(ino)
+        finally:
+            self._space.release(ino)
 
     def _has_no_known_copy(self, number: InodeNumber) -> bool:
         record = self._metadata.cache.published(number)

@@ -1,9 +1,8 @@
-"""A draft: a copy in RAM of a file that is still changing. Early copies, copies of logs and snapshots begin as one.
+"""A draft: a copy in RAM of a file that is still changing. Copies of logs and snapshots begin as one.
 
 Invariants:
 - A draft counts for nothing until its user has checked it and given it a name. Otherwise it ends with its worker.
 - Its space is reserved before it is written.
-- After `stop`, no download changes it, and each of its checksums is that of the bytes which it has.
 """
 
 import contextlib
@@ -13,13 +12,10 @@ import os
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-import trio
-
 from fs.cache.arena import Arena
 from fs.cache.downloads.streamed_range import StreamedRange
 from fs.errors import FsError
 from fs.storage.base import RangeReader
-from fs.storage.checksums import MIN_BLOCK_BYTES
 from fs.threads import run_in_thread
 
 _NO_ROOM = "not enough free memory on this node"
@@ -37,20 +33,13 @@ class Space(Protocol):
 
 
 class Draft:
-    """A new file, or the open file *fd*, which it then owns. *checksums*: of the fetched pieces, by offset."""
+    """A new file, or the open file *fd*, which it then owns."""
 
     def __init__(self, arena: Arena, space: Space, fd: int | None = None) -> None:
         self._arena = arena
         self._space = space
         self.fd = arena.new_unnamed() if fd is None else fd
-        self.checksums: dict[int, bytes] = {}
-        self.is_stopped = False
-        self._streams: set[StreamedRange] = set()
         arena.drafts.add(self.fd)
-
-    @property
-    def fetched_bytes(self) -> int:
-        return len(self.checksums) * MIN_BLOCK_BYTES
 
     @contextlib.asynccontextmanager
     async def growing(self, size_bytes: int, *, is_optional: bool) -> AsyncIterator[None]:
@@ -75,41 +64,23 @@ class Draft:
 
         await run_in_thread(copy, size_bytes)
 
-    async def fetch(
-        self,
-        reader: RangeReader,
-        key: str,
-        etag: str | None,
-        offsets: range,
-        limiter: trio.CapacityLimiter | None = None,
-    ) -> None:
-        """Downloads a range of a replica or an object, which it has not fetched before. Raises StoreError, OSError."""
-        if self.is_stopped or not offsets:
+    async def fetch(self, reader: RangeReader, key: str, etag: str | None, offsets: range) -> None:
+        """Downloads a range of a replica or an object. Raises StoreError, OSError."""
+        if not offsets:
             return
         if os.fstat(self.fd).st_size < offsets.stop:
             os.ftruncate(self.fd, offsets.stop)  # tmpfs uses huge pages only within the size
-        stream = StreamedRange(offsets, self._write, on_done=self.checksums.__setitem__)
-        self._streams.add(stream)
+        stream = StreamedRange(offsets, self._write)
         try:
-            await run_in_thread(
-                stream.receive, reader, key, etag, limiter=limiter, abandon_on_cancel=True
-            )
+            await run_in_thread(stream.receive, reader, key, etag, abandon_on_cancel=True)
         finally:
             stream.cut()
-            self._streams.remove(stream)
 
     def _write(self, data: memoryview, offset: int) -> None:
         if os.pwrite(self.fd, data, offset) < len(data):
             raise FsError(errno.ENOSPC, _NO_ROOM)
 
-    def stop(self) -> None:
-        """Ends all downloads, also later ones."""
-        self.is_stopped = True
-        for stream in self._streams:
-            stream.cut()
-
     def close(self) -> None:
         """Frees the memory, unless the file has got a name."""
-        self.stop()
         self._arena.drafts.remove(self.fd)
         self._arena.reclaimer.close(self.fd)

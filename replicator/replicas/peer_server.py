@@ -6,7 +6,7 @@ Invariants:
   the receiver rejects the data. The server does not refuse files that are merely mapped, because the writer may be
   waiting in fsync for the replica.
 - Versions of a growing log are prefixes of its backing file (fs.metadata.logs), and are served while it is written.
-- For an early copy or a patch, the version GROWING is whatever a file has now. The receiver verifies it later.
+- For a patch, the version GROWING is whatever a file has now. The receiver verifies it later.
 - Peers can read only regular files, by inode number.
 - Files that are only partly cached are served, too: each block as soon as it is verified.
 - Resources are bounded: MAX_LINKS connections with one request at a time each. A new connection replaces the one that

@@ -6,7 +6,6 @@ Invariants:
 - A replica goes to the local disk, if there is one, when RAM is short (fs.cache.space.spill).
 - Files that are written or prefetched here take precedence over replicas. If no uploaded file can be evicted, replicas
   are dropped, the oldest first.
-- Early copies (replicator.replicas.early_copies) yield to local writes and to replicas, before anything else does.
 - The last copy is never dropped, even if several nodes drop theirs at the same time: the transaction that removes this
   node from the holders requires that another one has a complete copy and is alive, and that one has just confirmed its
   copy. Without etcd nothing is dropped.
@@ -31,7 +30,6 @@ from replicator.cluster.etcd import EtcdError
 from replicator.cluster.names.cluster_metadata import ClusterMetadata
 from replicator.cluster.names.model.records import Record, View, copy_key
 from replicator.cluster.schema import NodeRecord, node_key
-from replicator.replicas.drafts import Draft
 from replicator.replicas.locations import ReplicaLocations
 
 log = logging.getLogger("ckptfs.copies")
@@ -76,7 +74,6 @@ class ReplicaSpace:
         self._is_promised = is_promised
         self._refuse_until_s = float("-inf")
         self._refused_bytes = 0
-        self.early: dict[InodeNumber, Draft] = {}
         self._oldest: deque[_Replica] = deque()
         self._scan_again_s = float("-inf")
         # inode numbers of dropped replicas; the scans of their other holders find those that do not fit
@@ -132,7 +129,6 @@ class ReplicaSpace:
         if missing > 0 and fits:
             missing -= await self._evictor.free(missing, for_local_use=False)
         if missing > 0 and fits and not is_previous:
-            missing -= self.drop_early(missing)
             missing -= self._metadata.inodes.previous_logs.give_up(missing, spares_synced=True)
             await self._arena.reclaimer.wait()
         if missing > 0:
@@ -147,15 +143,6 @@ class ReplicaSpace:
         del self._arena.replicas[ino]
 
     # space from replicas
-
-    def drop_early(self, need_bytes: int) -> int:
-        """Drops early copies, the newest first, until *need_bytes* are freed. Returns the number of bytes freed."""
-        freed_bytes = 0
-        while self.early and freed_bytes < need_bytes:
-            _, draft = self.early.popitem()
-            draft.close()
-            freed_bytes += draft.fetched_bytes
-        return freed_bytes
 
     async def drop_replicas(self, need_bytes: int, *, is_forecast: bool = False) -> int:
         """Drops replicas that other nodes have too, until *need_bytes* are freed. Returns the number of bytes freed."""

@@ -17,7 +17,7 @@ import trio
 
 from fs.cache.downloads.block_download import ArenaRoom, BlockDownloader
 from fs.cache.downloads.download_queue import DownloadQueue
-from fs.cache.downloads.partial_file import AHEAD_BYTES, Guess, PartialFile, PartialFiles
+from fs.cache.downloads.partial_file import AHEAD_BYTES, PartialFile, PartialFiles
 from fs.cache.downloads.piece_finder import PieceFinder
 from fs.cache.downloads.read_buffer import BUFFER_BYTES, ReadBuffer
 from fs.cache.downloads.readahead import NEAR_BYTES
@@ -353,20 +353,6 @@ class Fetcher:
             self._downloads.cancel_guess(file, block)  # it still runs if this call was cancelled
         return bool(file.valid[block])
 
-    async def adopt(self, ino: int, guess: Guess) -> None:
-        """Caches the pieces of *guess* that match a file's checksums, unless more are cached. Raises OSError."""
-        while ino in self._opening:
-            await self._opening[ino].wait()
-        if (file := self._files.get(ino)) is not None and file.valid.count(1) < len(
-            guess.checksums
-        ):
-            self.drop(ino)  # its readers continue in the new backing file
-        await self._file(ino, guess)
-
-    def count_fetched(self, size_bytes: int) -> None:
-        """Counts a download by another part, which eviction would otherwise take for a program's writes."""
-        self._downloads.fetched_bytes += size_bytes
-
     def store(self, attr: Attr, data: bytes) -> None:
         """Caches the verified contents of a small file in RAM, unless it is in use. Raises OSError, FsError."""
         ino = attr.ino
@@ -476,9 +462,7 @@ class Fetcher:
 
     # one file
 
-    async def _file(
-        self, ino: int, guess: Guess | None = None, *, may_overflow: bool = False
-    ) -> PartialFile | None:
+    async def _file(self, ino: int, *, may_overflow: bool = False) -> PartialFile | None:
         """Returns the state of a partly cached file. None if it is completely cached."""
         self._files.note_use(ino)
         while (file := self._files.get(ino)) is None:
@@ -494,8 +478,7 @@ class Fetcher:
                 continue
             opening = self._opening[ino] = trio.Event()
             try:
-                await self._open(attr, guess, may_overflow=may_overflow)
-                guess = None
+                await self._open(attr, may_overflow=may_overflow)
             finally:
                 del self._opening[ino]
                 opening.set()
@@ -521,7 +504,7 @@ class Fetcher:
     def _count_corrupt(self) -> None:
         self.wrong_answers += 1
 
-    async def _open(self, attr: Attr, guess: Guess | None, *, may_overflow: bool) -> None:
+    async def _open(self, attr: Attr, *, may_overflow: bool) -> None:
         """Gets the checksums of a file and creates its backing file, into which blocks can then be downloaded."""
         source = self._source(attr, self._slots)
         digests = None
@@ -534,20 +517,15 @@ class Fetcher:
             except Superseded:
                 return
         has_disk = self._arena.disk is not None and (may_overflow or self._arena.overflow is None)
-        if guess or not has_disk or self._owner.is_replicated_log(attr.ino):
-            self._add(attr, source, digests, None, guess)
+        if not has_disk or self._owner.is_replicated_log(attr.ino):
+            self._add(attr, source, digests, None)
             return
         is_replica = attr.ino in self._arena.replicas
         async with self._arena.new_on_disk(attr.size, is_replica=is_replica) as on_disk:
             self._add(attr, source, digests, on_disk)
 
     def _add(
-        self,
-        attr: Attr,
-        source: ReplicaReader,
-        digests: Digests | None,
-        on_disk: str | None,
-        guess: Guess | None = None,
+        self, attr: Attr, source: ReplicaReader, digests: Digests | None, on_disk: str | None
     ) -> None:
         now = self._index.attr(attr.ino)
         if now is None or now.cached or now.version != attr.version or self._is_freed(now):
@@ -557,7 +535,4 @@ class Fetcher:
                 f"inode {attr.ino}: the recorded checksums belong to a file of another size",
                 final=True,
             )
-        if guess is not None and digests is not None:
-            self._files.adopt(now, source, digests, guess)
-        else:
-            self._files.add(now, source, digests, on_disk)
+        self._files.add(now, source, digests, on_disk)

@@ -17,8 +17,7 @@ import functools
 import os
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Iterator
 
 import trio
 
@@ -39,13 +38,6 @@ from fs.types import Attr
 RANGE_BYTES = MIN_BLOCK_BYTES
 AHEAD_BYTES = 128 << 20  # more if that would leave requests unused
 IDLE_FILES_KEPT = 256  # partly cached files that are not open
-
-
-class Guess(NamedTuple):
-    """A file without a name in the arena that may have pieces of a version, and their *checksums* by offset."""
-
-    fd: int
-    checksums: Mapping[int, bytes]
 
 
 class PartialFile:
@@ -192,20 +184,6 @@ class PartialFiles:
         )
         file.is_on_disk = on_disk is not None
         if file.count == 0:
-            self.complete(file)
-
-    def adopt(self, attr: Attr, source: ReplicaReader, digests: Digests, guess: Guess) -> None:
-        """Like `add`, with the blocks of *guess* that match *digests*. Raises OSError."""
-        os.ftruncate(guess.fd, attr.size)
-        self._arena.give_name(guess.fd, attr.ino)
-        fd, arena_bytes = self._arena.open(attr.ino), self._arena.space().size_bytes
-        file = PartialFile(attr, source, digests, fd, arena_bytes, self.ahead_bytes)
-        self._files[attr.ino] = file
-        for block in range(file.count):
-            file.valid[block] = guess.checksums.get(block * file.block_bytes) == digests.block(
-                block
-            )
-        if 0 not in file.valid:
             self.complete(file)
 
     async def write_back(self, file: PartialFile) -> None:

@@ -169,7 +169,6 @@ class ClusterMember:
         nursery.start_soon(self.etcd_space.run)
         nursery.start_soon(self.restorer.run)
         nursery.start_soon(replicas.copier.run)
-        nursery.start_soon(replicas.growing_files.run)
         nursery.start_soon(self.followed_files.run)
         nursery.start_soon(replicas.previous_copies.run)
         nursery.start_soon(replicas.holders.run)

@@ -24,7 +24,6 @@ from replicator.cluster.transport.part_upload import PartSender
 from replicator.cluster.transport.peer_client import PeerClient
 from replicator.replicas.broker import Broker
 from replicator.replicas.copier import ReplicaCopier
-from replicator.replicas.early_copies import EarlyCopies
 from replicator.replicas.fallback.busy_files import BusyFiles
 from replicator.replicas.fallback.copying import LogCopier
 from replicator.replicas.fallback.lost_files import LostFiles
@@ -33,7 +32,6 @@ from replicator.replicas.fallback.sync_order import SyncOrder
 from replicator.replicas.fallback.sync_requests import SyncRequests
 from replicator.replicas.fallback.synced_copies import SyncedCopies
 from replicator.replicas.fallback.upkeep import Upkeep
-from replicator.replicas.growing_files import GrowingFiles
 from replicator.replicas.hold_requests import HoldServer
 from replicator.replicas.holders import HolderManager
 from replicator.replicas.locations import ReplicaLocations
@@ -147,7 +145,7 @@ class ClusterReplicas:
                 case messages.HoldRequest():
                     return self.hold_server.answer(question)
                 case messages.CopyEarly():
-                    return self.early_copies.answer(question)
+                    return []
                 case messages.SnapshotOrder():
                     return await execute_order(cycles.snapshots.stand_in(), question)
                 case messages.CopySynced():
@@ -171,8 +169,7 @@ class ClusterReplicas:
                 for member in members
             )
 
-        self._cores = SpareCores()
-        pause = SavePause(core.open_files, core.paths, self._cores.exist, is_urgent)
+        pause = SavePause(core.open_files, core.paths, SpareCores().exist, is_urgent)
         cycles.wait_for_save.bind(pause.wait)
         senders = trio.CapacityLimiter(max(MIN_SENDERS, settings.transfers))
         self.peer_server = PeerServer(
@@ -238,14 +235,6 @@ class ClusterReplicas:
             metadata.inodes, locations, peers, small_copies, cache.manager.evictor
         )
         self.holders = HolderManager(metadata, locations, membership, self.copier.check_file)
-        has_spare_cores = self._cores.exist
-        self.growing_files = GrowingFiles(
-            metadata.inodes, locations, self.holders, peers, has_spare_cores
-        )
-        self.early_copies = EarlyCopies(
-            core.open_files, self.space, fetcher, peers, has_spare_cores,
-            names.background.start_soon, settings.transfers,
-        )  # fmt: skip
         self.relocator = Relocator(
             metadata,
             locations,

@@ -41,7 +41,6 @@ MAX_COMMAND_BYTES = 6 << 10
 MAX_GROUPS = 256
 SMALL_FILE_BYTES = 256 << 10
 MAX_SMALL_FILES = 32  # in one request
-MAX_GROWING = 128  # files in one message
 GROWING = (1 << 63) - 1  # in place of a version: the bytes that a file has now
 MAX_SNAPSHOTS = 400  # files in one message
 MAX_ORDERS = 128  # for one node at a time
@@ -319,19 +318,11 @@ class ReadBlocksFrom(Message, frozen=True, tag=26):
     count: _BlockCount
 
 
-class GrowingFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file whose first *ready_bytes* are written. *began_ns* changes when its writer starts again."""
-
-    ino: _Ino
-    began_ns: _Version
-    ready_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES, multiple_of=MIN_BLOCK_BYTES)]
-
-
 class CopyEarly(Message, frozen=True, tag=27):
-    """Names all files of *sender* that the receiver is to copy early (replicator.replicas.early_copies)."""
+    """Offers *files* that a node of 0.9.0 is still writing. The answer lists the accepted ones: none."""
 
     sender: _Name
-    files: Annotated[list[GrowingFile], msgspec.Meta(max_length=MAX_GROWING)]
+    files: list[object]
     is_paused: bool
 
 

@@ -6,7 +6,9 @@ import random
 import pytest
 import trio
 
+from fs.threads import run_in_thread
 from fs.types import FH_INO_MASK
+from replicator.cluster.transport.messages import CopyEarly
 from replicator.replicas.peer_server import PeerServer
 from tests.support.virtual.cluster import run
 from tests.support.virtual.network import ServerEnd
@@ -31,7 +33,6 @@ def fetches(monkeypatch):
 
 
 async def reader_of_two_copies(cluster):
-    cluster.has_spare_cores = False
     writer, _ = await cluster.add(), await cluster.add()
     await writer.write("model", DATA)
     await writer.ask("wait", "model", until="replicated")
@@ -96,7 +97,6 @@ def test_a_write_during_a_range_is_not_taken_for_damage(monkeypatch):
             writer.append(fh, b"more")
             await send_file(*arguments)
 
-        cluster.has_spare_cores = False
         monkeypatch.setattr(ServerEnd, "send_file", edit_and_send)
         writer.append(fh := await writer.open("model"), DATA)
         await writer.worker.call(writer.parts.vfs.flush, fh)
@@ -144,3 +144,14 @@ def test_the_source_sends_each_block_once_to_many_readers():
         assert all([await has_data(reader) for reader in readers])
 
     run(story, transfers=2, replicas=0, bytes_per_s=100 * BLOCK)
+
+
+def test_the_unfinished_files_of_release_0_9_0_are_declined():
+    async def story(cluster):
+        writer, holder = await cluster.add(), await cluster.add()
+        offer = CopyEarly(writer.name, [(1 << 41, 1, BLOCK)], is_paused=False)
+        ask = writer.parts.cluster.names.peers.ask
+        current.set(writer.worker)
+        assert await run_in_thread(ask, holder.name, offer, set[int]) == set()
+
+    run(story)
