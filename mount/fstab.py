@@ -83,9 +83,6 @@ def _parse_options(text: str) -> dict[str, str | None]:
             pairs = (options.get("domain"), value if key == "domain" else option)
             options["domain"] = ",".join(filter(None, pairs))
         else:
-            is_switch = not equals or value.lower() in BOOLEANS
-            if not is_switch and options.get(key) not in (None, value):
-                _say(f"option {key!r} is repeated, and only its last value counts: give it once")
             options[key] = value if equals else None
         previous = key
     return options

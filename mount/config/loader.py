@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from fs.policy.durations import duration_warning
 from fs.policy.rules import InvalidRule, Rule, check_commit, covers
 from fs.storage.options import InvalidStoreOption, S3Options
-from mount.config.near_misses import near_misses
 from mount.config.settings import DESCRIPTIONS, ConfigError, Settings, parse_domains
 from mount.config.spellings import from_working_directory, is_duration, normalise, type_of
 from mount.config.toml_file import is_read_once, read_toml
@@ -147,7 +147,8 @@ def load_with_overrides(path: Path | None, given: list[GivenValue]) -> LoadedSet
     warnings = [
         f"{_label(each)}: {warning}"
         for each in (*in_file, *given)
-        for warning in near_misses(each.key, each.value)
+        if is_duration(each.key) and isinstance(each.value, str)
+        if (warning := duration_warning(each.value))
     ]
     # a reload uses these values again, in another directory
     given = [

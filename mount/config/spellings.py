@@ -28,9 +28,9 @@ from mount.config.settings import (
 
 BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True)
 BOOLEANS |= dict.fromkeys(("0", "false", "no", "off"), False)
-NOTHING = ("off", "no", "false", "none", "null", "disable", "disabled")
+_NOTHING = ("off", "no", "false", "none", "null", "disable", "disabled")
 _TABLES = {"": Settings, "s3": S3Options, "rules": Rule}
-VERBATIM = ("preemption_command", "rules.group")
+_VERBATIM = ("preemption_command", "rules.group")
 _PATHS = ("tls", "s3.ca_bundle", "token_file", "state_dir", "disk")
 _ETCD_SCHEMES = {"http": "etcd", "https": "etcds", "etcd": "etcd", "etcds": "etcds"}
 _type_hints = functools.cache(typing.get_type_hints)  # a millisecond for each call
@@ -67,7 +67,7 @@ def normalise(key: str, value: Any) -> Any:
             value = str(value)
     if key == "metrics" and isinstance(value, bool):
         value = str(value)
-    if not isinstance(value, str) or key in VERBATIM:
+    if not isinstance(value, str) or key in _VERBATIM:
         return value
     text = trimmed(value)
     with contextlib.suppress(ValueError, ConfigError):
@@ -138,7 +138,7 @@ def _metrics_address(text: str) -> str:
     address = re.sub(r"(?i)^http://(?=\w|\[)|(?<=\w)/(metrics/?)?$", "", text)
     if address.lower() in ("on", "yes", "true", "enable", "enabled"):
         return Settings().metrics
-    return "" if address.lower() in NOTHING else address
+    return "" if address.lower() in _NOTHING else address
 
 
 _CONVERSIONS: dict[str, Callable[[str], object]] = {

@@ -70,7 +70,7 @@ class Duration(_Parameter):
 
 
 class CommandGroup(click.Group):
-    """A command group that suggests the closest name for a mistyped command, and warns of repeated options."""
+    """A command group that suggests the closest name for a mistyped command, and expands ~ in options."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -86,7 +86,6 @@ class CommandGroup(click.Group):
             text = f"{error.message.rstrip('.')} (did you mean {close[0]!r}?)"
             raise click.UsageError(text, ctx) from error
         if command is not None and not ctx.resilient_parsing:
-            warn_of_repeats(command, rest, ctx)
             rest = with_home_directories(command, rest)
         return name, command, rest
 
@@ -107,21 +106,6 @@ def with_home_directories(command: click.Command, arguments: Sequence[str]) -> l
         elif equals and name.startswith("--"):
             words[at] = f"{name}={os.path.expanduser(value)}"
     return words
-
-
-def warn_of_repeats(
-    command: click.Command, arguments: Sequence[str], parent: click.Context | None
-) -> None:
-    """Warns of options that take one value, and have got several. Scripts may rely on the last one winning."""
-    context = click.Context(command, parent, resilient_parsing=True, **command.context_settings)
-    _, _, given = command.make_parser(context).parse_args(list(arguments))
-    for option in dict.fromkeys(given):
-        takes_one = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
-        if takes_one and (count := given.count(option)) > 1:
-            name = max(option.opts, key=len)
-            say_warnings(
-                [f"{name} is given {count} times, and only its last value counts: give it once"]
-            )
 
 
 # texts

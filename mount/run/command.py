@@ -16,7 +16,7 @@ from fs.syscalls import memfd_create
 from mount.config import loader, toml_file
 from mount.config.settings import ConfigError, Settings, parse_domains
 from mount.config.spellings import directory_url, trimmed
-from mount.console.output import say_error, warn_of_repeats
+from mount.console.output import say_error
 from mount.run.life import run_job
 from mount.run.meeting.failed_starts import FailedStarts
 from mount.run.mounting import covering
@@ -209,7 +209,6 @@ def _load_settings(
         if (name := option.partition("=")[0]) in NOT_FOR_JOBS:
             raise click.UsageError(f"{name} is an option of `ckptfs mount` only")
     flags = mount.mount.make_context(context.info_name, ["/", *options], context.parent).params
-    warn_of_repeats(mount.mount, options, context.parent)
     s3 = {name: flags[name] for name in mount.S3_FLAGS}
     given = {key: flags[key] for key in flags.keys() & loader.variables().keys()}
     given["domain"] = parse_domains(flags["domain"])

@@ -13,7 +13,6 @@ from mount.config import loader
 from mount.config.settings import Settings
 from mount.run.claiming.claim import JobClaim
 from mount.run.leftovers.other_names import last_start
-from mount.run.mounting import covering
 from mount.run.mounting.job_mount import JobMount
 from mount.run.mounting.obstacles import find_obstacle
 from mount.run.node import opening, places, processes
@@ -66,10 +65,6 @@ def prepare_process(
         if has_peers:
             importlib.import_module("mount.run.claiming.ports")  # the daemons need its imports too
     obstacle = obstacle or _prevent_logout_loss(settings, may_run_bare=view.covered is not None)
-    if step.rank == 0 and view.covered is not None:
-        opening.warn(covering.tilde_warnings(arguments.command, view.covered))
-        if not (obstacle or namespaces.may_mount()):
-            opening.warn(covering.tool_warnings(arguments.command))
     # a mapped root meets the other nodes under its true number
     is_mapped = namespaces.true_identity() != namespaces.own_identity()
     if not obstacle or (is_mapped and namespaces.try_entering() is None):

@@ -126,7 +126,7 @@ def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
     """Returns why a command may start ranks that are not its children, and the remedy; or ""."""
     launcher = os.path.basename(command[0])
     if step.nodes == 1 and step.step in ("", "batch"):  # otherwise srun has started this script
-        lines = [*list(command[2:3]) * launcher.endswith("sh"), *map(script_at, command[:2])]
+        lines = [*list(command[2:3]) * launcher.endswith("sh"), *map(_script_at, command[:2])]
         if call := _LAUNCH.search(re.sub(r"(?m)(^|\s)#.*", "", "\n".join(lines))):
             launcher = call[1]
     if launcher in REMOTE_LAUNCHERS or (step.nodes == 1 and _is_remote_mpi(command[0])):
@@ -139,7 +139,7 @@ def why_ranks_miss_mount(step: JobStep, command: Sequence[str]) -> str:
     return ""
 
 
-def script_at(path: str) -> str:
+def _script_at(path: str) -> str:
     """Returns the beginning of a shell script; "" for any other word of a command."""
     if os.path.isfile(path):
         with contextlib.suppress(OSError), open(path, errors="replace") as file:

@@ -4,10 +4,8 @@ import json
 import os
 from unittest import mock
 
-import click
 import pytest
 
-from mount import fstab
 from mount.cli import main
 from mount.cli.checkpoints import finder
 from mount.system import run_dir
@@ -31,33 +29,6 @@ def ckptfs(mount, monkeypatch, capsysbinary):
         return capsysbinary.readouterr().out
 
     return output
-
-
-def test_each_repeated_option_is_a_list_or_gets_a_warning(capsys):
-    groups, checked = [main.cli], 0
-    for group in groups:
-        context = click.Context(group)
-        for name in group.list_commands(context):
-            command = group.get_command(context, name)
-            if isinstance(command, click.Group):
-                groups.append(command)
-            for option in command.params:
-                if isinstance(option, click.Option) and not option.is_flag:
-                    once = [name, flag := max(option.opts, key=len), "1"]
-                    group.resolve_command(context, [*once, "--", flag, "2"])
-                    assert not capsys.readouterr().err
-                    group.resolve_command(context, [*once, flag, "2"])
-                    assert (
-                        f"{flag} is given 2 times" in capsys.readouterr().err
-                    ) != option.multiple
-                    checked += 1
-    assert checked > 50
-
-
-def test_repeated_option_in_fstab_gets_a_warning(capsys):
-    assert "/b" in fstab.translate(["ckptfs", "/ckpt", "-o", "rw,disk=/a,disk=/b,ro"])
-    (line,) = capsys.readouterr().err.splitlines()
-    assert "'disk' is repeated" in line
 
 
 @pytest.mark.mount

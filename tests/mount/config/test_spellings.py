@@ -5,6 +5,7 @@ import fnmatch
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -119,11 +120,11 @@ def test_printed_durations_can_be_typed():
 
 def test_warnings_name_their_setting_once(load):
     def label(loaded):
-        return loaded.warnings[0].partition(": '$RUN'")[0]
+        return re.split(r": '?6M", loaded.warnings[0])[0]
 
-    assert label(load_all(None, {"durable": "/a/$RUN"}, None, {})) == "--durable"
-    assert label(load_all(None, {}, None, {"CKPTFS_DURABLE": "/a/$RUN"})) == "CKPTFS_DURABLE"
-    assert label(load('durable = "/a/$RUN"')).endswith("c.toml: durable")
+    assert label(load_all(None, {"lease_s": "6M"}, None, {})) == "--lease-s"
+    assert label(load_all(None, {}, None, {"CKPTFS_LEASE_S": "6M"})) == "CKPTFS_LEASE_S"
+    assert label(load('lease_s = "6M"')).endswith("c.toml: lease_s")
 
 
 def test_errors_explain_a_setting_without_markdown(load):
@@ -280,27 +281,3 @@ def test_fstab_options_reach_the_kernel():
             os.unlink(program)
     finally:
         mount.close()
-
-
-@pytest.mark.parametrize(
-    ("key", "value", "named"),
-    [
-        ("durable", "s3://bucket/$USER/run", "$USER"),
-        ("durable", "file:///scratch/${SLURM_JOB_ID}", "${SLURM_JOB_ID}"),
-        ("durable", "s3://bucket/run-%j", "%j"),
-        ("durable", "s3://bucket/{run}", "{run}"),
-        ("durable", "s3://bucket/run?region=us-west-2", "?region="),
-        ("durable", "s3://bucket.s3.amazonaws.com/run", "bucket.s3.amazonaws.com"),
-        ("durable", "s3://storage.googleapis.com/bucket", "storage.googleapis.com"),
-        ("durable", "s3://10.0.0.7/bucket", "10.0.0.7"),
-        ("disk", "/nvme/$(whoami)", "$(whoami)"),
-        ("listen", "$POD_IP", "$POD_IP"),
-        ("listen", "off", "off"),
-        ("durable", "s3://my.bucket/lr=0.1/50%a1/us$/run#2", None),
-        ("preemption_command", "test -e $HOME/stop", None),
-    ],
-)
-def test_near_misses_stay_valid_and_get_a_warning(load, key, value, named):
-    for loaded in (load(f'{key} = "{value}"'), load_all(None, {key: value}, None, {})):
-        assert getattr(loaded.settings, key) == value
-        assert [text.split("'")[1] for text in loaded.warnings] == ([named] if named else [])

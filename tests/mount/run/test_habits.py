@@ -6,7 +6,7 @@ import time
 import click
 import pytest
 
-from mount.run.mounting.covering import require_directory, tool_warnings
+from mount.run.mounting.covering import require_directory
 from tests.mount.run.claiming.test_other_jobs import srun
 from tests.mount.run.test_directory_is_truth import bare, start_all, start_on
 from tests.support import harness
@@ -94,14 +94,6 @@ def test_only_the_last_directory_is_created(tmp_path):
         with pytest.raises(click.UsageError, match="not a directory"):
             require_directory(str(tmp_path / name), may_create=may_create)
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
-
-
-def test_tools_that_fail_in_the_namespace_get_a_warning(tmp_path):
-    (script := tmp_path / "node.sh").write_text("# sudo true\nrsync -a x y\nssh -F c host\n")
-    (warning,) = tool_warnings(["bash", str(script)])
-    assert "--no-group" in warning
-    assert len(tool_warnings(["sh", "-c", "ssh host; chgrp team f; rsync -a --no-group x y"])) == 2
-    assert not tool_warnings(["python", "train.py", "--no-ssh", "--sync=rsync", "x"])
 
 
 @long
