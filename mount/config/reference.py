@@ -46,8 +46,8 @@ Files, variables, flags and fstab options accept the same spellings. `$USER` and
 | mode | `1777`, `"1777"`, `0755`, `0o755` | always octal |
 | switch | `true`, `"yes"`, `"on"`, `1` | `metrics` also takes `"on"` and `"off"` |
 
-A file is UTF-8, or UTF-16 with a byte order mark, with any line ends. Its limits are 1 MiB, 120 KiB of values, 16
-levels of nesting and 1000 rules.
+A file is UTF-8, or UTF-16 with a byte order mark, with any line ends. Its limits are 1 MiB, 120 KiB of values and
+1000 rules.
 
 ## Options of mount(8) and fstab
 

@@ -181,18 +181,18 @@ def test_byte_order_marks_and_line_ends(load, encoding, newline):
 
 REFUSED = {
     "larger than 1 MiB": "#" * (2 << 20),
-    "16 levels": "a = " + "[" * 100_000,
-    "more than 16 levels": "a." * 100_000 + "a = 1",
+    "nested": "a = " + "[" * 100_000,
+    "too deeply": "a." * 100_000 + "a = 1",
     "at most 1000": "[[rules]]\npath = 'a'\n" * 1001,
     "120 KiB": f"preemption_command = '{'x' * 200_000}'",
     "1024 paths": f"[[rules]]\npath = '{'{a,b}' * 40}'",
     "4300 digits": "replicas = " + "9" * 5000,
     "write a size": f"size = '{'9' * 400}'",
     "line 2 is not UTF-8": b"\n# \xe9",
-    "remove the lines": "```toml",
+    "line 1.*```toml": "```toml",
     "NUL": 'tls = "/a\\u0000"',
-    'write size = "64Gi"': "size = 64Gi",
-    "typographic": "size = \u201c1G\u201d",
+    "not valid TOML.*size = 64Gi": "size = 64Gi",
+    "u201c": "size = \u201c1G\u201d",
     "double brackets": "[rules]\npath = 'a'",
     "same scheme": "cluster = 'https://a,http://b'",
 }

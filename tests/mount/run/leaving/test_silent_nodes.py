@@ -1,4 +1,4 @@
-"""A terminated job ends without an unreachable node, unless a recovery could change its files."""
+"""A terminated job ends without an unreachable node."""
 
 import signal
 import sys
