@@ -9,7 +9,6 @@ import os
 import platform
 import shutil
 from collections.abc import Callable
-from mmap import PAGESIZE
 from pathlib import Path
 
 import click
@@ -38,11 +37,9 @@ from mount.doctor.etcd import check_etcd, check_etcd_program
 from mount.doctor.findings import DoctorFinding, fail, ok, warn
 from mount.doctor.libraries import check_libraries
 from mount.system import disk_dir, features, logind, memory, mounts, namespaces, preload, run_dir
-from mount.system.arena import WANTS_HUGE_PAGES
 from mount.system.quota import user_space
 
 HOST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number
-HELPERS = ("/sbin/mount.fuse.ckptfs", "/usr/sbin/mount.fuse.ckptfs")
 
 
 def _read_text(path: str | Path) -> str:
@@ -108,21 +105,6 @@ def check_privileges() -> list[DoctorFinding]:
     if refusal is None and (obstacle := features.mount_obstacle(covers=True, has_tasks=True)):
         findings.append(warn("tasks", obstacle.cause, obstacle.remedy))
     return findings
-
-
-def check_huge_tmpfs() -> list[DoctorFinding]:
-    """Checks with a test mount whether a tmpfs can use huge pages."""
-    if _is_user():
-        return [doctor_rules.only_for_root("huge tmpfs")]
-    if not WANTS_HUGE_PAGES:
-        return [ok("huge tmpfs", f"not used with pages of {PAGESIZE >> 10} KiB")]
-    may_mount, grows_huge, error = _may_mount(), False, None
-    try:
-        grows_huge = may_mount and probe.huge_tmpfs()
-    except OSError as failure:
-        error = failure
-    enabled = doctor_rules.chosen(_read_text(doctor_rules.SHMEM_ENABLED))
-    return [doctor_rules.judge_huge_tmpfs(enabled, error, may_mount, grows_huge=grows_huge)]
 
 
 def check_job_crashes() -> list[DoctorFinding]:
@@ -200,19 +182,6 @@ def check_leftovers() -> list[DoctorFinding]:
     return findings or [
         ok("leftovers", "no dead mounts, no memory in use by unmounted filesystems")
     ]
-
-
-def check_helper() -> list[DoctorFinding]:
-    """Checks for the helper that mount(8) and /etc/fstab need."""
-    for path in HELPERS:
-        if os.access(path, os.X_OK):
-            return [ok("mount helper", path)]
-    if _is_user():
-        return [doctor_rules.only_for_root("mount helper")]
-    advice = (
-        "only needed for mount -t fuse.ckptfs and /etc/fstab; to install it: ckptfs install-helper"
-    )
-    return [warn("mount helper", f"{HELPERS[0]} is missing", advice)]
 
 
 def check_mountpoint(mountpoint: str) -> list[DoctorFinding]:
@@ -308,12 +277,10 @@ CHECKS: tuple[Callable[[], list[DoctorFinding]], ...] = (
     check_privileges,
     check_passthrough,
     check_direct_lane,
-    check_huge_tmpfs,
     check_job_crashes,
     check_memory,
     check_logout,
     check_leftovers,
-    check_helper,
     check_etcd,
 )
 

@@ -5,9 +5,6 @@ Invariants: each finding has a result and, unless it is "ok", advice. "fail" mea
 `ckptfs run`: the lack of something that only root could use is "ok".
 """
 
-import errno
-import os
-import re
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
@@ -19,7 +16,6 @@ from mount.system.arena import ETCD_START_BYTES, MIN_FREE_BYTES
 from mount.system.features import Obstacle
 
 DEFAULT_SHARE = 2  # by default an arena may use half of the memory
-SHMEM_ENABLED = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
 FUSE_CONF = "/etc/fuse.conf"
 NAMESPACES = "namespaces"
 
@@ -51,12 +47,6 @@ def fail(check: str, found: str, advice: str) -> DoctorFinding:
 def in_first_user_namespace(uid_map: str) -> bool:
     """Returns whether a process is in the initial user namespace, from the text of /proc/PID/uid_map."""
     return uid_map.split() == ["0", "0", "4294967295"]
-
-
-def chosen(text: str) -> str:
-    """Returns the selected value of a sysfs choice such as "always [never] deny"."""
-    match = re.search(r"\[(\S+)\]", text)
-    return match[1] if match else ""
 
 
 def only_for_root(check: str) -> DoctorFinding:
@@ -125,37 +115,6 @@ def judge_privileges(
     if any(line.strip() == "user_allow_other" for line in conf.splitlines()):
         return [*findings, ok("fuse.conf", f"{FUSE_CONF} has user_allow_other")]
     return [*findings, ok("fuse.conf", f"no user_allow_other: only uid {uid} can use its mounts")]
-
-
-def judge_huge_tmpfs(
-    enabled: str, error: OSError | None, may_mount: bool, *, grows_huge: bool = True
-) -> DoctorFinding:
-    """Judges huge pages. *enabled*: the value of shmem_enabled; *error*: of mounting a tmpfs with huge=within_size.
-
-    *grows_huge*: a write at the end of a file gets them.
-    """
-    why = "huge pages make writes twice as fast"
-    if not may_mount:
-        found = "not tried: mounting a tmpfs needs root with CAP_SYS_ADMIN"
-        advice = f"mount as root: {why}"
-    elif enabled == "deny":
-        found = f"{SHMEM_ENABLED} is deny: the cache gets small pages"
-        advice = (
-            f"echo never > {SHMEM_ENABLED} (mounts that ask for huge pages then get them): {why}"
-        )
-    elif error is None and not grows_huge:
-        found = "this kernel gives huge pages only to files whose size is set in advance"
-        advice = f"use Linux 6.12 or later: {why}"
-    elif error is None:
-        return ok("huge tmpfs", "supported")
-    elif error.errno == errno.EPERM:
-        found = "not allowed, probably because of a user namespace"
-        advice = f"mount on the host: {why}"
-    else:
-        reason = os.strerror(error.errno or 0)
-        found = f"a tmpfs with huge=within_size cannot be mounted: {reason}"
-        advice = f"use a kernel with CONFIG_TRANSPARENT_HUGEPAGE: {why}"
-    return warn("huge tmpfs", found, advice)
 
 
 def judge_memory(

@@ -1,4 +1,4 @@
-"""Test mounts that detect kernel features.
+"""A test mount that detects passthrough.
 
 Invariant: a probe uses a private temporary directory and removes it, even if it fails.
 """
@@ -7,12 +7,10 @@ import contextlib
 import errno
 import fcntl
 import os
-import re
 import select
 import struct
 import tempfile
 from collections.abc import Iterator
-from pathlib import Path
 
 from fs.fuse import protocol
 from fs.syscalls import memfd_create
@@ -32,21 +30,6 @@ def _mountpoint() -> Iterator[str]:
         while mounts.mount_at(path) is not None:
             mounts.umount(path, mounts.MNT_DETACH)
         os.rmdir(path)
-
-
-def huge_tmpfs() -> bool:
-    """Returns whether a growing file gets huge pages, on a tmpfs with the options of an arena. Raises OSError."""
-    with _mountpoint() as path:
-        mounts.mount("ckptfs-doctor", path, "tmpfs", 0, "size=4m,mode=700,huge=within_size")
-        before = _count_huge_requests()
-        Path(path, "file").write_bytes(bytes(2 << 20))
-        return _count_huge_requests() > before
-
-
-def _count_huge_requests() -> int:
-    """Returns how often files have asked for a huge page. Fragmented memory may have had none."""
-    counts = re.findall(r"thp_file_(?:alloc|fallback) (\d+)", Path("/proc/vmstat").read_text())
-    return sum(map(int, counts))
 
 
 def passthrough() -> str | None:

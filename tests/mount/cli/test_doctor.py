@@ -125,20 +125,6 @@ def test_direct_lane(monkeypatch, tmp_path, name, remedy):
     assert str(tmp_path / name) in finding.found and remedy in finding.advice
 
 
-def test_huge_tmpfs():
-    assert doctor_rules.chosen("always within_size advise [never] deny force\n") == "never"
-    assert level(doctor_rules.judge_huge_tmpfs("never", None, True)) == "ok"
-    assert (
-        "Linux 6.12" in doctor_rules.judge_huge_tmpfs("never", None, True, grows_huge=False).advice
-    )
-    denied = doctor_rules.judge_huge_tmpfs("deny", None, True)
-    assert level(denied) == "warn"
-    assert "shmem_enabled" in denied.advice
-    refused = OSError(errno.EINVAL, "Invalid argument")
-    assert level(doctor_rules.judge_huge_tmpfs("", refused, True)) == "warn"
-    assert level(doctor_rules.judge_huge_tmpfs("never", None, False)) == "warn"
-
-
 def test_memory_is_compared_with_the_default_size():
     assert level(doctor_rules.judge_memory(24 * GIB, 12 * GIB, [])) == "ok"
     tight = doctor_rules.judge_memory(24 * GIB, 8 * GIB, [("mnt-ckpt", 10 * GIB)])
@@ -267,13 +253,11 @@ def test_doctor_runs_all_checks_and_leaves_no_mount(tmp_path):
         "privileges",
         "passthrough",
         "direct lane",
-        "huge tmpfs",
         "job crashes",
         "memory",
         "cgroup",
         "swap",
         "leftovers",
-        "mount helper",
         "libraries",
     }
     assert status == any(finding["level"] == "fail" for finding in findings)

@@ -8,7 +8,7 @@ import pytest
 from mount.cli.main import cli, run
 from mount.console import output
 from mount.doctor import command as doctor
-from mount.doctor.findings import judge_huge_tmpfs, judge_passthrough, warn
+from mount.doctor.findings import judge_passthrough, judge_swap, warn
 
 WHOLE = [
     ("to free the memory: {}; or not", "ckptfs umount mnt-ckpt --discard --force"),
@@ -49,7 +49,7 @@ def test_doctor_fits_into_80_columns(monkeypatch, capsys):
     command = "ckptfs mount /mnt/checkpoints/of-the-team --name mnt-checkpoints-of-the-team"
     findings = [
         judge_passthrough(False, None),
-        judge_huge_tmpfs("deny", None, True),
+        judge_swap({"SwapTotal": 1 << 30}),
         warn("leftovers", "a dead mount", f"to get its files back: {command}"),
     ]
     monkeypatch.setattr(doctor, "run_checks", lambda _: findings)
@@ -59,6 +59,6 @@ def test_doctor_fits_into_80_columns(monkeypatch, capsys):
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 80
     assert command in text
-    assert "echo never > /sys/kernel/mm/transparent_hugepage/shmem_enabled" in text
+    assert "swapoff -a" in text
     for finding in findings:
         assert f"{finding.found} -> {finding.advice}" in " ".join(text.split())
