@@ -62,7 +62,9 @@ class Commands(CommandGroup):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _MODULE_OF:
-            return None
+            if ctx.resilient_parsing:  # the shell is completing a word
+                return None
+            raise click.NoSuchCommand(cmd_name, possibilities=_MODULE_OF, ctx=ctx)
         module = importlib.import_module(_MODULE_OF[cmd_name])
         command = getattr(module, cmd_name.replace("-", "_"))
         assert isinstance(command, click.Command)
@@ -115,10 +117,10 @@ def run(command: click.Command, arguments: list[str]) -> int:
         return done.exit_code
     except click.Abort:
         text, status = "interrupted", EXIT_INTERRUPTED
+    except click.exceptions.NoArgsIsHelpError as error:
+        error.show()  # the full help
+        return EXIT_USAGE
     except click.UsageError as error:
-        if isinstance(error, getattr(click.exceptions, "NoArgsIsHelpError", ())):
-            error.show()  # the full help; click before 8.2 prints it itself
-            return EXIT_USAGE
         about = "ckptfs" if error.ctx is None else error.ctx.command_path
         text, status = f"{error.format_message().rstrip('.')}; see `{about} --help`", EXIT_USAGE
     except click.ClickException as error:

@@ -12,7 +12,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
@@ -20,12 +20,6 @@ from click.shell_completion import CompletionItem
 
 from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
 from mount.system import run_dir
-
-# importing rich takes half of a command's start-up time, so it is imported only where it is needed
-if TYPE_CHECKING:
-    _Parameter = click.ParamType[float]
-else:
-    _Parameter = click.ParamType  # not generic before click 8.2
 
 JOB_RAM = (
     "until it is uploaded, a save rests on this job's RAM: a restart finds it only on the same nodes, and only if "
@@ -50,7 +44,7 @@ class UncheckedPath(click.Path):
         return value
 
 
-class Duration(_Parameter):
+class Duration(click.ParamType[float]):
     """Option type: converts "90", "90s", "1h30m" or "2 days" to seconds."""
 
     name = "duration"
@@ -70,21 +64,12 @@ class Duration(_Parameter):
 
 
 class CommandGroup(click.Group):
-    """A command group that suggests the closest name for a mistyped command, and expands ~ in options."""
+    """A command group that expands ~ in the options of its commands."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        try:
-            name, command, rest = super().resolve_command(ctx, args)
-        except click.UsageError as error:
-            import difflib  # only needed here
-
-            close = difflib.get_close_matches(args[0], self.list_commands(ctx), 1)
-            if not close:
-                raise
-            text = f"{error.message.rstrip('.')} (did you mean {close[0]!r}?)"
-            raise click.UsageError(text, ctx) from error
+        name, command, rest = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
             rest = with_home_directories(command, rest)
         return name, command, rest

@@ -96,8 +96,8 @@ def test_failures_are_one_line_and_json_if_requested(
     ("arguments", "message"),
     [
         (["mount"], "Missing argument 'MOUNTPOINT'; see `ckptfs mount --help`"),
-        (["config", "chek"], "No such command 'chek' (did you mean 'check'?); see `ckptfs config"),
-        (["staus"], "No such command 'staus' (did you mean 'status'?); see `ckptfs --help`"),
+        (["config", "chek"], "No such command 'chek'. Did you mean 'check'?; see `ckptfs config"),
+        (["staus"], "No such command 'staus'. Did you mean 'status'?; see `ckptfs --help`"),
         (["frobnicate"], "No such command 'frobnicate'; see"),
         (["certs", "/nowhere", "--node", "a b"], "node 'a b': must be"),
         (["top", "/x", "--interval", "soon"], "'soon' is not a duration: write for example 90s"),
