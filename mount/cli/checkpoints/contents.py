@@ -10,7 +10,7 @@ import errno
 import os
 import posixpath
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -34,15 +34,11 @@ class CannotRead(Exception):
 
 
 class Contents:
-    """The verdicts of files on the mount *run*. *reads_all*: also of those with twins.
+    """The verdicts of files on the mount *run*. *reads_all*: also of those with twins."""
 
-    *on_progress*: gets a text that says how far the work is.
-    """
-
-    def __init__(self, run: RunDir, *, reads_all: bool, on_progress: Callable[[str], None]) -> None:
+    def __init__(self, run: RunDir, *, reads_all: bool) -> None:
         self._run = run
         self._reads_all = reads_all
-        self._on_progress = on_progress
         self._verdicts: dict[str, FileVerdict | CannotRead] = {}
         self._read: Counter[_Kind] = Counter()
         self._read_count = 0
@@ -78,8 +74,7 @@ class Contents:
         pool = ThreadPoolExecutor(READERS)
         try:
             verdicts = zip(files, pool.map(self._verdict_of, files, files.values()), strict=True)
-            for done, (path, verdict) in enumerate(verdicts, 1):
-                self._on_progress(f"{done} of {len(files)} files checked")
+            for path, verdict in verdicts:
                 self._verdicts[path] = verdict
                 if verdict != FileVerdict():
                     self._suspect.add(_kind_of(path, files[path]))

@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import os
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -179,7 +179,7 @@ class CheckpointEntries(NamedTuple):
 class Directory:
     """The checkpoints in a directory, *relative* to the mount, and in its rank directories. Raises CkptfsError.
 
-    *after_recovery*: first wait until a pending recovery has ended. *reads_all*, *on_progress*: see Contents.
+    *after_recovery*: first wait until a pending recovery has ended. *reads_all*: see Contents.
     *damaged*: the result of mount.cli.checkpoints.store_view.
     """
 
@@ -191,14 +191,12 @@ class Directory:
         after_recovery: bool = False,
         to_load: bool = False,
         reads_all: bool = False,
-        on_progress: Callable[[str], None] = lambda text: None,
         damaged: Sequence[DamageReport] = (),
     ) -> None:
         self._run = run
         self.damaged = damaged
         self._lacks = {key: report.reason for report in damaged for key in report.paths}
-        self._on_progress = on_progress
-        self._contents = Contents(run, reads_all=reads_all, on_progress=on_progress)
+        self._contents = Contents(run, reads_all=reads_all)
         self.relative = relative = os.path.normpath(relative)
         # the files of one rank are complete only together with those of the others
         parent, name = os.path.split(relative)
@@ -206,7 +204,6 @@ class Directory:
         self._view = MountView(run, top, after_recovery=after_recovery, to_load=to_load)
         self.is_offline = self._view.is_offline
         self._listings: dict[str, Files] = {}
-        self._listed = 0  # entries
         # by the name of a checkpoint
         self._files: dict[str, Files] = {}
         self._own_files: dict[str, Files] = {}
@@ -237,8 +234,6 @@ class Directory:
             prefix, listing = _prefix(directory), {}
             for entry in entries(self._run, directory, is_brief=directory != self.relative):
                 listing[prefix + os.fsdecode(entry.name)] = entry
-                self._listed += 1
-                self._on_progress(f"{self._listed} names listed")
             self._listings[directory] = listing
         return self._listings[directory]
 
@@ -461,11 +456,7 @@ class Directory:
             with contextlib.suppress(Denied):
                 wanted |= self._to_read(self._files_of(candidate), self._top_of(candidate))
         self._contents.examine(wanted)
-        checkpoints: list[Checkpoint] = []
-        for candidate in candidates:
-            self._on_progress(f"{len(checkpoints)} of {len(candidates)} checkpoints")
-            checkpoints.append(self.examine(candidate))
-        return checkpoints
+        return list(map(self.examine, candidates))
 
     def examine(self, candidate: CheckpointEntries) -> Checkpoint:
         """Finds out whether a checkpoint is complete, and how safe it is."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import os
 import secrets
 import stat
@@ -21,7 +22,6 @@ from mount.cli.checkpoints.finder import (
     CheckpointEntries,
     Directory,
 )
-from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.other_saves import can_replace, later_saves, may_be_save
 from mount.cli.checkpoints.store_view import ask_store
@@ -113,8 +113,7 @@ def latest(
                 _require_directory(directory)
             elif (kind := store.kind_at(relative)) != "directory":
                 raise _NoDirectory(f"{directory}: {'not a' if kind else 'no such'} directory")
-            with late_progress("checking", quiet=quiet or as_json) as on_progress:
-                found, doubt, skipped = _find_newest(run, relative, tier, on_progress, quiet=quiet)
+            found, doubt, skipped = _find_newest(run, relative, tier, quiet=quiet)
         if behind and found is None:
             lack = (
                 "the directory has no complete one" if exists else "the store lacks the directory"
@@ -169,29 +168,18 @@ def latest(
     return 0
 
 
-def _find_newest(
-    run: run_dir.RunDir,
-    relative: str,
-    tier: str | None,
-    on_progress: Callable[[str], None],
-    *,
-    quiet: bool,
-) -> _Newest:
+def _find_newest(run: run_dir.RunDir, relative: str, tier: str | None, *, quiet: bool) -> _Newest:
     """Returns the newest complete checkpoint. Raises CkptfsError, OSError."""
     store = ask_store(run, relative)
     say_warnings(() if quiet else store.warnings())
-    while True:
+    for attempt in itertools.count():
         checkpoints = Directory(
-            run,
-            relative,
-            after_recovery=True,
-            to_load=tier is None,
-            on_progress=on_progress,
-            damaged=store.damaged,
+            run, relative, after_recovery=True, to_load=tier is None, damaged=store.damaged
         )
         if not checkpoints.is_offline:  # else other nodes may have newer files
             break
-        on_progress("waiting for etcd")
+        if not (attempt or quiet):
+            say_remark("ckptfs: waiting for etcd")
         time.sleep(RETRY_S)
 
     def is_usable(checkpoint: Checkpoint) -> bool:

@@ -5,7 +5,7 @@ import datetime
 import itertools
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,7 +19,6 @@ from fs.errors import CkptfsError
 from mount.cli.checkpoints.contents import UNREADABLE
 from mount.cli.checkpoints.default_path import or_default_path
 from mount.cli.checkpoints.finder import OFFLINE, Directory, Safety, safety_of
-from mount.cli.checkpoints.late_progress import late_progress
 from mount.cli.checkpoints.mount_view import key_of
 from mount.cli.checkpoints.store_view import ask_store
 from mount.console.output import (
@@ -135,8 +134,7 @@ def ls(path: str, verbose: bool, in_store: bool, as_json: bool) -> None:
         return
     run, relative = follow_link(path)
     try:
-        with late_progress("listing", quiet=as_json) as on_progress:
-            own, rows = _rows(run, relative, on_progress, adds_all=as_json)
+        own, rows = _rows(run, relative, adds_all=as_json)
     except CkptfsError as error:
         raise client.with_user_path(path, error) from error
     too_large = [row for row in (own, *rows) if row is not None and _is_too_large(row)]
@@ -215,13 +213,11 @@ def follow_link(path: str) -> tuple[RunDir, str]:
     return found
 
 
-def _rows(
-    run: RunDir, relative: str, on_progress: Callable[[str], None], *, adds_all: bool
-) -> tuple[ListRow | None, list[ListRow]]:
+def _rows(run: RunDir, relative: str, *, adds_all: bool) -> tuple[ListRow | None, list[ListRow]]:
     """Returns the path's own row if it is a checkpoint, and a row for each entry in it. Raises CkptfsError."""
     checkpoint, store = None, ask_store(run, relative)
     say_warnings(store.warnings())
-    directory_at = partial(Directory, run, on_progress=on_progress, damaged=store.damaged)
+    directory_at = partial(Directory, run, damaged=store.damaged)
     above, (parent, name) = None, os.path.split(relative)
     try:
         above = directory_at(parent or ".") if relative != run.top else None

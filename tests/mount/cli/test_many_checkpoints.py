@@ -2,20 +2,18 @@
 
 import json
 import os
-import threading
 from unittest import mock
 
 import pytest
 
 from fs.types import PROVISIONAL
 from mount.cli import main
-from mount.cli.checkpoints import contents, finder, late_progress, ls
+from mount.cli.checkpoints import contents, finder, ls
 from mount.console import output
 from mount.protocol.calls import entries
 from mount.system.run_dir import RunDir
 from tests.fs.checkpoints.test_checkpoint_formats import archive
 from tests.support.harness import Mount
-from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.mount
 DATA = archive()
@@ -118,15 +116,3 @@ def test_ls_warns_of_a_checkpoint_with_too_many_files(mount, ckptfs, monkeypatch
     monkeypatch.setattr(ls, "MAX_FILES", 159)
     for path in ("large/checkpoints", "large/checkpoints/step_7"):
         assert "step_7: a checkpoint of more than" in ckptfs("ls", mount.path / path)[0].err
-
-
-@pytest.mark.parametrize("delay_s", [0, DEADLINE_S])
-def test_only_a_slow_command_shows_progress(monkeypatch, delay_s):
-    shown, bar = threading.Event(), mock.MagicMock()
-    bar.return_value.__enter__.return_value.show = lambda text: text == "half" and shown.set()
-    monkeypatch.setattr(late_progress, "ProgressBar", bar)
-    monkeypatch.setattr(late_progress, "DELAY_S", delay_s)
-    with late_progress.late_progress("listing", quiet=False) as note:
-        note("half")
-        assert delay_s or shown.wait(DEADLINE_S)
-    assert bar.called is not bool(delay_s)

@@ -76,4 +76,4 @@ async def status_of(node, path, *, reads=False):
 
 
 async def rows_of(node, path):
-    return (await _run(node, lambda: ls._rows(RUN_DIR, path, lambda text: None, adds_all=True)))[1]
+    return (await _run(node, lambda: ls._rows(RUN_DIR, path, adds_all=True)))[1]

@@ -51,7 +51,7 @@ def keys_in(cluster, prefix):
 
 
 async def newest(node, tier=None, path="run"):
-    find = partial(latest._find_newest, commands.RUN_DIR, path, tier, lambda text: None, quiet=True)
+    find = partial(latest._find_newest, commands.RUN_DIR, path, tier, quiet=True)
     checkpoint = (await commands._run(node, find)).checkpoint
     return checkpoint and checkpoint.paths[0].rpartition("/")[2]
 
