@@ -114,18 +114,9 @@ def latest(
         answer = _ask("latest", [directory], "--quiet", *([f"--tier={tier}"] if tier else []))
     except NotFound:
         return None
-    doubt = answer.get("doubt")
-    if doubt is None and answer["path"] is None and _has_entries(directory):
-        doubt = "the command ckptfs in PATH is too old to tell that there is no save: upgrade it"
-    if doubt:
+    if doubt := answer["doubt"]:
         raise Error(f"{os.fsdecode(directory)}: {doubt}")
     return None if answer["path"] is None else _checkpoint_of(answer)
-
-
-def _has_entries(directory: str | os.PathLike[str]) -> bool:
-    with contextlib.suppress(FileNotFoundError):  # it was just removed
-        return bool(os.listdir(directory))
-    return False
 
 
 def checkpoints(directory: str | os.PathLike[str]) -> list[CheckpointInfo]:
@@ -137,10 +128,6 @@ def checkpoints(directory: str | os.PathLike[str]) -> list[CheckpointInfo]:
         rows = [row for row in _ask("ls", [directory])["entries"] if row["checkpoint"]]
     except NotFound:
         return []
-    if not all("paths" in row for row in rows):
-        raise Error(
-            f"{directory}: the command ckptfs in PATH is too old to list checkpoints: upgrade it"
-        )
     return [_checkpoint_of(row) for row in sorted(rows, key=lambda row: -(row["newer"] or 0))]
 
 

@@ -15,7 +15,5 @@ def ask_store(run: RunDir, relative: str) -> ConfirmAnswer:
         return ConfirmAnswer()
     try:
         return ask_worker(run, ConfirmRequest(os.fsencode(relative)))
-    except (
-        CommandError
-    ):  # the worker is of an earlier release, or the listing reports the same error
+    except CommandError:  # the listing reports the same error
         return ConfirmAnswer()
