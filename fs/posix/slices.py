@@ -2,7 +2,6 @@
 
 write(2) gives exact ranges, zeros included, and the later close wins where they overlap. A mapping gives only pages.
 So a run of dirty pages counts as one slice, from its first changed byte to its last, and must have no other writer.
-The exception is rows or columns that ranks fill in a new array (`_Stripes`).
 
 Invariants:
 - The two versions are only read, so their writers may continue.
@@ -13,8 +12,6 @@ import bisect
 import enum
 import errno
 import os
-import re
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from mmap import PAGESIZE
 from typing import NamedTuple
@@ -24,9 +21,7 @@ from xxhash import xxh3_64_digest
 CHUNK_BYTES = 1 << 20
 HASH_BYTES = 8
 WORD_BYTES = 4
-ROW_BYTES = 32
 _IS_SET = b"\0" + b"\1" * 255
-_FIRST_BYTES = int.from_bytes(b"\1\0\0\0" * (PAGESIZE // WORD_BYTES), "little")
 _HASH_OF_ZEROS = xxh3_64_digest(bytes(PAGESIZE))
 
 
@@ -168,7 +163,7 @@ def merge(
     for start, stop in written:
         has_news |= copy_range(edit_fd, target_fd, start, min(stop, own_size))
     stores = [step for step in steps if step.kind == StepKind.STORE]
-    hashes, stripes = _hashes_by_page(stores), _Stripes()
+    hashes = _hashes_by_page(stores)
     for start, stop in _slices(stores, own_size):
         if stop > size:
             raise Conflict("the other node has truncated pages that were changed here")
@@ -176,58 +171,17 @@ def merge(
         for page in range(start - start % PAGESIZE, stop, PAGESIZE):
             own, other = read(edit_fd, page, PAGESIZE), read(target_fd, page, PAGESIZE)
             part = slice(max(0, start - page), min(PAGESIZE, stop - page))
-            if _is_untouched(own, other, part, hashes[page]) or (
+            is_only_writer = _is_untouched(own, other, part, hashes[page]) or (
                 base_fd is not None and _agrees(own, other, part, base_fd, page)
-            ):
-                union = own
-            else:
-                union = stripes.join(page, own, other, hashes[page])
-            if union[part] != other[part]:
-                _write(target_fd, union[part], page + part.start)
+            )
+            if not is_only_writer:
+                raise Conflict(f"both nodes have changed the page at offset {page}")
+            if own[part] != other[part]:
+                _write(target_fd, own[part], page + part.start)
                 has_news = True
             if next_base_fd is not None:
                 _write(next_base_fd, own[part], page + part.start)
-    stripes.require_pattern()
     return has_news
-
-
-class _Stripes:
-    """Joins pages in which two nodes have filled different words that were zeros, as by `array[rank::2] = rows`.
-
-    Two whole saves of a mask differ from that: they share a word, or their values are short and scattered.
-    """
-
-    def __init__(self) -> None:
-        self._strides: Counter[int] = Counter()
-        self._filled_bytes = self._end = 0
-
-    def join(self, page: int, own: bytes, other: bytes, hashes: bytes) -> bytes:
-        """Returns the union of two pages. *hashes*: of this node's page before its stores. Raises Conflict."""
-        own_bits = int.from_bytes(own, "little")
-        filled = _set_words(own) & ~_set_words(other)
-        rest = (own_bits & ~filled).to_bytes(PAGESIZE, "little")
-        if not filled or xxh3_64_digest(rest) not in hashes:
-            raise Conflict(f"both nodes have changed the page at offset {page}")
-        for stripe in re.finditer(b"\xff+", filled.to_bytes(PAGESIZE, "little")):
-            if self._end:
-                self._strides[page + stripe.end() - self._end] += 1
-            self._end = page + stripe.end()
-            self._filled_bytes += len(stripe[0])
-        return (int.from_bytes(other, "little") | own_bits & filled).to_bytes(PAGESIZE, "little")
-
-    def require_pattern(self) -> None:
-        count = self._strides.total()
-        are_rows = self._filled_bytes >= ROW_BYTES * (count + 1)
-        is_column = count > 1 and 2 * max(self._strides.values()) > count
-        if self._filled_bytes and not (are_rows or is_column):
-            raise Conflict("both nodes have written scattered values in the same pages")
-
-
-def _set_words(page: bytes) -> int:
-    """Returns the number that has all bits of those words of a page that are not zero."""
-    bits = int.from_bytes(page.translate(_IS_SET), "little")
-    bits |= bits >> 8
-    return ((bits | bits >> 16) & _FIRST_BYTES) * 0xFFFFFFFF
 
 
 def _require_own_ranges(written: Ranges, edit_fd: int, newest_fd: int) -> None:

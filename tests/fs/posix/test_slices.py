@@ -104,15 +104,14 @@ def test_mapped_slices_keep_their_neighbours_in_a_page(edit):
 
 
 @pytest.mark.parametrize("width", [8, 3072, 1])
-def test_mapped_rows_and_columns_of_a_new_array_are_merged(edit, width):
+def test_interleaved_mapped_rows_are_a_conflict(edit, width):
     def table(*cells):
         return b"header.." + b"".join(bytes([cell]) * width for cell in cells) * 9
 
     edit.begin(table(1, 0, 0))
     for row in range(9):
         edit.store(8 + (3 * row + 1) * width, b"\2" * width)
-    # Single bytes look like 255 and 256, so they are a conflict. NFS would lose one node's page.
-    assert edit.onto(table(1, 0, 3)) == (table(1, 2, 3) if width > 1 else None)
+    assert edit.onto(table(1, 0, 3)) is None  # NFS would lose one node's page
 
 
 def mask_of(*ones):
