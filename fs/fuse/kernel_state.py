@@ -28,7 +28,6 @@ class KernelState(msgspec.Struct, frozen=True):
     """
 
     init_request: bytes = b""
-    has_record_locks: bool = False
     open_nodes: frozenset[int] = frozenset()
     next_cookie: int = FIRST_COOKIE
     requests: list[bytes] = []
@@ -49,7 +48,6 @@ class KernelState(msgspec.Struct, frozen=True):
         before, table = cls.read(path) or cls(), OpenTable(index.path.parent, fresh=False)
         return cls(
             before.init_request or table.init_request,
-            before.has_record_locks or table.has_record_locks,
             before.open_nodes | {fh & FH_INO_MASK for fh, _ in table.opens()},
             max(before.next_cookie, index.next_cookie),
             before.requests + take_requests(index.path.parent),
@@ -71,7 +69,6 @@ class KernelState(msgspec.Struct, frozen=True):
         suspended = SuspendedRequests(index.path.parent, fresh=False)
         for request in self.requests:
             suspended.save(request)
-        table.has_record_locks = self.has_record_locks
         table.init_request = self.init_request
 
     def taken_over(self) -> KernelState:

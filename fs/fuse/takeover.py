@@ -50,7 +50,7 @@ _REDO = struct.Struct("<QIII")  # fh count backing_id reply_length; the reply fo
 _SLOT = struct.Struct("<QII")  # fh count backing_id
 _COUNT_AT, _ID_AT = 8, 12
 _MODES = FH_CACHED | FH_WRITABLE, FH_CACHED, 0  # the flag bits of file handles
-_SUSPECT_AT, _LAST_ID, _CHARGED_AT, _RECORD_LOCKS_AT, _INIT_AT = 8, 24, 32, 40, 64
+_SUSPECT_AT, _LAST_ID, _CHARGED_AT, _INIT_AT = 8, 24, 32, 64
 _REDO_VALID, _REDO_AT = 2048, 2056
 _WRITTEN_AT = 8  # in a thread's slot
 _MAX_INIT_BYTES, _MAX_REPLY_BYTES = 1024, 1024
@@ -146,15 +146,6 @@ class OpenTable:
     @last_backing_id.setter
     def last_backing_id(self, backing_id: int) -> None:
         _U64.pack_into(self._session, _LAST_ID, backing_id)
-
-    @property
-    def has_record_locks(self) -> bool:
-        """Whether INIT has asked the kernel for the locks of fcntl(2). Release 0.4.0 did not."""
-        return bool(self._session[_RECORD_LOCKS_AT])
-
-    @has_record_locks.setter
-    def has_record_locks(self, has_them: bool) -> None:
-        self._session[_RECORD_LOCKS_AT] = has_them
 
     # opens
 

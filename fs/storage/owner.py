@@ -18,7 +18,7 @@ from fs.storage.base import (
     ObjectStore,
     TransferDamaged,
 )
-from fs.storage.liveness import LifeEvidence, SilenceLimit, judge_life
+from fs.storage.liveness import LifeEvidence, SilenceLimit
 from fs.storage.process import Process
 
 STORE_FORMAT = 1  # of object metadata and of the hidden objects
@@ -94,10 +94,6 @@ class Owner(msgspec.Struct, frozen=True):
         """Describes the mount with the run directory *run_dir*."""
         name = f"mount {run_dir} on {socket.gethostname()}"
         return cls(arena_id, name, Process.of(supervisor_pid))
-
-    def may_be_replaced_by(self, other: Owner) -> bool:
-        """Returns whether this owner seems to be gone, at a glance of *other*."""
-        return self.id == other.id or judge_life(self.evidence_for(other)).is_over
 
     def evidence_for(self, other: Owner) -> LifeEvidence:
         """Returns what *other* learns from this record, and from the processes of its own machine."""

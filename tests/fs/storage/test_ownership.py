@@ -13,6 +13,7 @@ from fs.safety_times import EXPIRED_S
 from fs.storage import nested_stores, ownership
 from fs.storage.base import OWNER_KEY, StoreError, StoreRefused
 from fs.storage.directory.store import DirectoryStore
+from fs.storage.liveness import judge_life
 from fs.storage.owner import Owned, Owner
 from fs.storage.ownership import OwnedStore, Ownership
 from fs.storage.process import Process
@@ -59,13 +60,16 @@ def test_claim_of_another_machine_expires() -> None:
     elsewhere = msgspec.structs.replace(mine, boot_id="another")
     other = Owner("other", "mount /run/a on two", elsewhere, now_ns)
     expired = msgspec.structs.replace(other, renewed_ns=now_ns - int(EXPIRED_S * 1e9) - 1)
-    assert not other.may_be_replaced_by(me) and expired.may_be_replaced_by(me)
-    assert msgspec.structs.replace(other, released=True).may_be_replaced_by(me)
+
+    def is_over(owner: Owner, judge: Owner = me) -> bool:
+        return judge_life(owner.evidence_for(judge)).is_over
+
+    assert not is_over(other) and is_over(expired)
+    assert is_over(msgspec.structs.replace(other, released=True))
     # a machine with the same host name
-    same = msgspec.structs.replace(other, name=me.name)
-    assert not same.may_be_replaced_by(me)
+    assert not is_over(msgspec.structs.replace(other, name=me.name))
     cluster = Owner("c", "cluster c", None, now_ns)
-    assert not cluster.may_be_replaced_by(me) and not me.may_be_replaced_by(cluster)
+    assert not is_over(cluster) and not is_over(me, cluster)
 
 
 def test_arena_older_than_the_store_is_refused() -> None:
