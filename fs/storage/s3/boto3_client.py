@@ -23,7 +23,6 @@ import socket
 import time
 from datetime import datetime
 from email.utils import parsedate_to_datetime
-from html import escape
 from http.client import HTTPException, HTTPResponse
 from typing import Any, cast
 
@@ -79,16 +78,6 @@ def etag_text(etag: str) -> str:
     return etag.removeprefix("W/").strip('"')
 
 
-def with_parts(parts: list[tuple[int, str]]) -> dict[str, Any]:
-    """Returns the parameters that list the parts of an upload. botocore needs ten times as long for this XML."""
-    listed = "".join(
-        f'<Part><PartNumber>{number}</PartNumber><ETag>"{escape(etag)}"</ETag></Part>'
-        for number, etag in parts
-    )
-    head = '<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">'
-    return {_XML: f"{head}{listed}</CompleteMultipartUpload>".encode()}
-
-
 def content_range(header: str | None, content_length: int | None) -> tuple[int, int]:
     """Returns (offset, length) of the bytes in an answer. Without the header it is the whole object."""
     match = _RANGE.fullmatch(header.strip()) if header else None
@@ -125,7 +114,6 @@ AT_ONCE_BYTES = (
     64 << 10
 )  # such a body fits into the socket's buffer, so an early refusal still arrives
 _UNSIGNED = "CkptfsUnsigned"  # a parameter, and then a part of the context of its request
-_XML = "CkptfsXml"  # the same; it replaces the body
 CLEANED = "CkptfsCleaned"  # set in answers that contained invalid XML characters
 
 _TEMPORARY = (
@@ -416,7 +404,6 @@ class S3Client:
                 text += "; check its syntax, and save it as UTF-8 without a byte order mark"
             raise StoreRefused(text) from error
         client.meta.events.register_first("provide-client-params.s3", _take_own_parameters)
-        client.meta.events.register_first("before-call.s3.CompleteMultipartUpload", _use_xml)
         client.meta.events.register_last("before-call.s3", self._send_at_once)
         client.meta.events.register("before-send.s3", self._note_url)
         client.meta.events.register_first("choose-signer.s3", self._choose_signer)
@@ -442,11 +429,6 @@ class S3Client:
 
 def _take_own_parameters(params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:
     context[_UNSIGNED] = params.pop(_UNSIGNED, False)
-    context[_XML] = params.pop(_XML, b"")
-
-
-def _use_xml(params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:
-    params["body"] = context[_XML] or params["body"]
 
 
 class _ModelLoader(botocore.loaders.Loader):  # type: ignore[misc]

@@ -3,8 +3,8 @@
 Invariants:
 - Services differ: they check a condition, ignore it, refuse it, or want the ETag without quotes (Ceph). So a HEAD
   request compares the ETag first. The condition closes the gap between the two requests where the service checks it.
-- The HEAD request is left out only after the service has shown that it checks that condition for that operation.
-  Ceph 16 checks If-None-Match for a PUT, but not when it completes a multipart upload.
+- Only a PUT goes without the HEAD request, after the service has shown that it checks that condition. Ceph 16 checks
+  If-None-Match for a PUT, but not when it completes a multipart upload.
 - A weaker form of a condition is remembered only after a request has succeeded with it.
 - A completion that fails although its condition holds is void (fs.storage.base), and is not repeated without the
   condition. Only a service that does this to `MAX_VOID` uploads in a row is taken to check conditions wrongly.
@@ -46,7 +46,6 @@ class ConditionalRequests:
         self._forms: dict[tuple[str, bool], int] = {}  # (operation, creates) -> first form to try
         self._void_in_a_row = 0
         self.checks_absence: bool | None = None  # None: not tried yet
-        self.checks_completions = False
         self._checks_puts: bool | None = None  # for both conditions; None: not tried yet
 
     def require(self, key: str, expect: str | None) -> None:
@@ -66,9 +65,8 @@ class ConditionalRequests:
             return self._client.call(operation, key, **parameters)
         kind = operation, expect == ABSENT
         first = self._forms.get(kind, 0)
-        checks = {"put_object": self.checks_absence, COMPLETE: self.checks_completions}
-        is_proven = operation == "put_object" and self._checks_puts
-        if not is_proven and (expect != ABSENT or first or not checks.get(operation)):
+        is_proven = self._checks_puts or (expect == ABSENT and not first and self.checks_absence)
+        if operation != "put_object" or not is_proven:
             self.require(key, expect)
         forms: list[dict[str, Any]] = [{"IfMatch": f'"{expect}"'}, {"IfMatch": expect}, {}]
         if expect == ABSENT:
@@ -147,13 +145,6 @@ class ConditionalRequests:
         if self._checks_puts:
             self.checks_absence, self._forms["put_object", False] = True, 0 if quote else 1
         return self._checks_puts
-
-    def probe_completion(self, key: str, **parameters: Any) -> None:
-        """Completes an upload over an existing object, to see whether the service refuses that. Raises StoreError."""
-        try:
-            self._client.call(COMPLETE, key, IfNoneMatch="*", **parameters)
-        except ObjectChanged:
-            self.checks_completions = True
 
 
 def _start[T](request: Callable[[], T]) -> Future[T]:

@@ -8,7 +8,6 @@ Invariants:
 """
 
 import contextlib
-import itertools
 import logging
 from contextlib import closing
 from typing import Any
@@ -35,7 +34,7 @@ from fs.storage.base import (
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import foreign_metadata, is_symlink
 from fs.storage.range_sink import RangeSink
-from fs.storage.s3.boto3_client import S3Client, content_range, etag_text, with_parts
+from fs.storage.s3.boto3_client import S3Client, content_range, etag_text
 from fs.storage.s3.conditions import COMPLETE, ConditionalRequests
 from fs.storage.s3.copied_parts import PartCopier
 from fs.storage.s3.listing import AFTER, S3Listing, nanoseconds
@@ -53,10 +52,6 @@ LIMITS = Limits(
     max_key_bytes=1024,
     reads_per_block=4,  # one connection needs longer for 8 MiB than for its first byte
 )
-PROBE_AFTER = (
-    100  # completed uploads; the probe takes six requests, and may save one for each later upload
-)
-_PROBE_KEY = f"{HIDDEN}/condition"
 # a copy with new metadata loses these unless the request repeats them
 _KEPT_HEADERS = """CacheControl ContentDisposition ContentEncoding ContentLanguage ContentType Expires
     WebsiteRedirectLocation StorageClass""".split()
@@ -86,7 +81,6 @@ class S3Store(S3Listing):
         self._symlinks = SymlinkMarkers(self._client, self._headers(OWNER_KEY))
         self._conditions = ConditionalRequests(self._client)
         self._copier = PartCopier()
-        self._completions = itertools.count()
         self._owner_version = ""  # of the owner record that was last read or written
         self._unmarked = UnmarkedSymlinks(self.head)
         self._is_owner = self._is_versioned_minio = False
@@ -261,15 +255,10 @@ class S3Store(S3Listing):
     def complete(
         self, key: str, upload_id: str, parts: list[tuple[int, str]], expect: str | None = None
     ) -> str:
-        if self._conditions.checks_absence and next(self._completions) == PROBE_AFTER:
-            self._probe_completion()
+        listed = [{"PartNumber": number, "ETag": f'"{etag}"'} for number, etag in parts]
         try:
             answer = self._conditions.send(
-                COMPLETE,
-                key,
-                expect,
-                UploadId=upload_id,
-                **with_parts(parts),
+                COMPLETE, key, expect, UploadId=upload_id, MultipartUpload={"Parts": listed}
             )
         except StoreError as error:
             if type(error) is StoreError:
@@ -279,16 +268,6 @@ class S3Store(S3Listing):
             raise
         # Ceph 16 returns an empty ETag
         return etag_text(answer.get("ETag", "")) or self.head(key).etag
-
-    def _probe_completion(self) -> None:
-        """Finds out whether an upload can be completed without asking first whether its key is free."""
-        with contextlib.suppress(StoreError), contextlib.ExitStack() as cleanup:
-            self.put(_PROBE_KEY, b"", {})
-            cleanup.callback(self.delete, _PROBE_KEY)
-            upload_id = self.start(_PROBE_KEY, {}, LIMITS.min_part_bytes)
-            cleanup.callback(self.abort, _PROBE_KEY, upload_id)
-            parts = with_parts([(1, self.put_part(_PROBE_KEY, upload_id, 1, b"probe"))])
-            self._conditions.probe_completion(_PROBE_KEY, UploadId=upload_id, **parts)
 
     def abort(self, key: str, upload_id: str) -> None:
         with contextlib.suppress(UploadMissing):

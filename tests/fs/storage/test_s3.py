@@ -14,7 +14,7 @@ import botocore.auth
 import pytest
 import urllib3
 
-from fs.storage.base import ABSENT, KeyTaken, ObjectChanged, ObjectMissing, StoreError, StoreRefused
+from fs.storage.base import ABSENT, KeyTaken, ObjectMissing, StoreError, StoreRefused
 from fs.storage.options import S3Options, open_store
 from fs.storage.s3 import boto3_client
 from fs.storage.s3 import credentials as keys
@@ -252,38 +252,12 @@ def test_unknown_profile_is_refused(rgw: Any) -> None:
         S3Store("bucket", "", s3_options(rgw, profile="no-such-profile"))
 
 
-@pytest.mark.parametrize("service", ["as it is", "checking"])
-def test_a_completion_asks_first_unless_the_service_checks(rgw, monkeypatch, service):
-    monkeypatch.setattr("fs.storage.s3.store.PROBE_AFTER", 0)
-    store, operations = s3_store(rgw), []
-    call, store._conditions.checks_absence = store._client.call, True
-
-    def noting(operation, key, **parameters):
-        operations.append(operation)
-        if (
-            service == "checking"
-            and "IfNoneMatch" in parameters
-            and call("list_objects_v2", key).get("Contents")
-        ):
-            raise ObjectChanged("PreconditionFailed")
-        return call(operation, key, **parameters)
-
-    def upload(key):
-        upload_id = store.start(key, {}, 5 * MIB)
-        parts = [(1, store.put_part(key, upload_id, 1, b"ours"))]
-        operations.clear()
-        store.complete(key, upload_id, parts, ABSENT)
-
-    store._client.call = noting
-    upload("first")
-    upload("second")
-    assert service != "checking" or operations[0] == "complete_multipart_upload"
-    assert [each["Key"].rpartition("/")[2] for each in call("list_objects_v2", "")["Contents"]] == [
-        "first",
-        "second",
-    ]
-    assert not call("list_multipart_uploads", "").get("Uploads")
+def test_a_completion_replaces_no_object_of_another_program(rgw):
+    store = s3_store(rgw)
+    store._conditions.checks_absence = True  # Ceph 16 does that only for a PUT
+    upload_id = store.start("taken", {}, 5 * MIB)
+    parts = [(1, store.put_part("taken", upload_id, 1, b"ours"))]
     store.put("taken", b"theirs", {})
     with pytest.raises(KeyTaken):
-        upload("taken")
+        store.complete("taken", upload_id, parts, ABSENT)
     assert store.read("taken", 9)[0] == b"theirs"
