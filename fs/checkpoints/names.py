@@ -93,7 +93,7 @@ class _Match(Protocol):
 
 
 class GroupPattern(Protocol):
-    """The regular expression in the `group` of a rule (fs.policy.bounded_regex)."""
+    """The regular expression in the `group` of a rule (fs.policy.group_pattern)."""
 
     @property
     def groups(self) -> int: ...

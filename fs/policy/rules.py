@@ -22,8 +22,8 @@ import msgspec
 
 from fs.errors import CkptfsError
 from fs.policy import globs
-from fs.policy.bounded_regex import BoundedRegex, TooComplex
 from fs.policy.durations import InvalidDuration, duration_warning, parse_duration_s
+from fs.policy.group_pattern import TimedPattern
 from fs.types import NAME_MAX_BYTES
 
 MAX_KEEP = 10_000
@@ -335,13 +335,9 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @functools.lru_cache(maxsize=1024)
-def _pattern_of(text: str) -> BoundedRegex:
+def _pattern_of(text: str) -> TimedPattern:
     try:
-        pattern = BoundedRegex(text)
-    except TooComplex as error:
-        raise InvalidRule(
-            f"group {text!r}: may take very long, because {error}; simplify it"
-        ) from None
+        pattern = TimedPattern(text)
     except (re.error, OverflowError, RecursionError) as error:
         raise InvalidRule(f"group {text!r}: not a regular expression: {error}") from error
     if not pattern.groups:
@@ -357,7 +353,7 @@ class NumberedRule(NamedTuple):
     persist: Persist
     retain: Retain
     max_age_ns: int
-    pattern: BoundedRegex | None
+    pattern: TimedPattern | None
 
     @property
     def by_group(self) -> bool:

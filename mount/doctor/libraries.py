@@ -24,6 +24,7 @@ MODULES = {
     "ssl": "",
     "prometheus_client": "",
     "rich.progress": "",
+    "regex": "a rule with `group`",
     "hpack": CLUSTER,
     "urllib3": CLUSTER,
     "cryptography.x509": CLUSTER,

@@ -1,14 +1,14 @@
-"""The `group` of a rule matches as in `re`, and in few steps for any name."""
+"""The `group` of a rule matches as in `re`, and in little time for any name."""
 
 import random
 import re
+from unittest.mock import Mock
 
 import pytest
 
 from fs.checkpoints.names import recognise
-from fs.policy import bounded_regex
-from fs.policy.bounded_regex import BoundedRegex
-from fs.policy.rules import InvalidRule, Policy, Rule
+from fs.policy.group_pattern import TimedPattern
+from fs.policy.rules import Policy, Rule
 
 ATOMS = ["a", "b", "A", "1", "-", ".", r"\d", "[ab]", "[^a]", r"\w", "a++"]
 ANCHORS = ["^", "$", r"\b", "(?=a)", "(?<!b)", "(?!1+-)"]
@@ -31,8 +31,7 @@ def test_matches_are_those_of_re():
     rng, matches = random.Random(41), 0
     for _ in range(400):
         text = random_regex(rng, rng.randint(1, 2))
-        own, theirs = BoundedRegex(text), re.compile(text)
-        own._safe_length = -1
+        own, theirs = TimedPattern(text), re.compile(text)
         for _ in range(10):
             name = "".join(rng.choices("aabA1-", k=rng.randrange(9)))
             spans = [
@@ -58,14 +57,20 @@ def test_matches_are_those_of_re():
 def test_no_name_makes_a_group_backtrack(group):
     pattern = Policy([Rule("runs", group=group)]).rule_for("runs/a").pattern
     name = "llama_instruct_finetune_baseline_with_warmup_final" * 4
-    assert pattern._safe_length < len(name)  # or the next line would hang
     assert recognise(f"runs/{name}/model.pt", pattern) is None
     assert recognise(f"runs/{name}-70/model.pt", pattern).numbers == (70,)
 
 
-def test_only_slow_groups_with_backreferences_are_refused():
-    assert BoundedRegex(r"(\d+)/model-\1").search("12/model-12").span(1) == (0, 2)
-    assert BoundedRegex(r"snap-(\d+)")._safe_length >= 4096
-    for group in (r"(\w+_?)+-\1", r"(?=(?:\w+_?)+-)(\d)", rf"(\w+){{{bounded_regex.MAX_STEPS}}}"):
-        with pytest.raises(InvalidRule, match="may take very long"):
-            Rule("runs", group=group)
+def test_a_name_that_takes_too_long_is_skipped_with_a_warning(caplog):
+    pattern = Policy([Rule("runs", group=r"(?:\w|[a-z_]x?)*-(\d+)")]).rule_for("runs/a").pattern
+    for _ in range(2):
+        assert recognise(f"runs/{'a' * 200}/snap-70/model.pt", pattern) is None
+    assert caplog.text.count("takes too long") == 1
+    assert recognise("runs/snap-70/model.pt", pattern).numbers == (70,)
+
+
+def test_a_timeout_by_the_work_of_other_threads_changes_nothing():
+    pattern = TimedPattern(r"snap-(\d+)")
+    match = pattern._regex.search("snap-7")
+    pattern._regex = Mock(search=Mock(side_effect=[TimeoutError, match]))
+    assert pattern.search("snap-7") is match
