@@ -372,20 +372,33 @@ class SaveHistory:
     def _has_evidence(
         self, save: Save, previous: Save | None, predecessor: Save | None, facts: Circumstances
     ) -> bool:
-        if save.pointers and len(save.pointers) >= len(predecessor.pointers if predecessor else ()):
+        """Returns whether a save without a problem has ended."""
+        # `latest` names step_20/, like each pointer that has named step_10/.
+        usual_pointers = len(predecessor.pointers) if predecessor else 0
+        if save.pointers and len(save.pointers) >= usual_pointers:
             return True
+        # step_20/.metadata is written, or the record of writers shows that no file will follow.
         if save.is_committed or save.markers() or save is facts.finished:
             return True
         is_followed = save is not self.saves[-1]
         if not is_followed and self._may_be_two_halves(save, facts):
             return False
+        # step_20/ has as many and as large files as step_10/, which needed no marker either.
         is_alike = predecessor and not predecessor.markers() and self._covers(save, predecessor)
         if is_alike and not (self.is_fixed and self.missing_names(save)):
             return True
-        if predecessor is None or (previous is not None and _repeats(save, previous)):
-            has_ended = is_followed and (predecessor is None or not facts.has_silent_writer)
-            if has_ended or self._has_paused(save, facts, self._settle_ns):
-                return True
+        # step_10/ is the first save, so nothing shows its usual files. step_20/ has begun.
+        is_first = predecessor is None
+        if is_first and is_followed:
+            return True
+        # The job has fewer ranks now: step_30/ is like step_20/, and step_40/ has begun.
+        is_repeated = previous is not None and _repeats(save, previous)
+        if is_repeated and is_followed and not facts.has_silent_writer:
+            return True
+        # Such a save is the newest one, and has not changed for `settle_s`.
+        if (is_first or is_repeated) and self._has_paused(save, facts, self._settle_ns):
+            return True
+        # step_20/ lacks a usual file, which has not come for ten minutes.
         return facts.now_ns - save.changed_ns >= PATIENCE_NS and not facts.has_silent_writer
 
     def _may_be_two_halves(self, save: Save, facts: Circumstances) -> bool:
