@@ -23,6 +23,9 @@ SHOWN = {
     "zarr": "training waits|until durable",
 }
 HIDDEN_COLUMNS = "arena", "0.4.0", "0.6.0", "ratio", "no huge pages"
+STALL_HEADLINE = """\
+With a store that is [slowed to 8 s for a checkpoint](docs/benchmarks.md#a-job-on-three-nodes), PyTorch's `dcp.save` \
+blocks training for {:.2g} s in place of {:.2g} s."""
 HEADLINE = """\
 ![Bars of a job's waits, without and with ckptfs. docs/benchmarks.md has them as a table.](docs/job_costs.png)
 
@@ -114,6 +117,9 @@ def fill(text, results):
 def fill_readme(readme, text):
     """Returns the README with the medians of the page *text*, so that the two cannot differ."""
     blocks = {}
+    if costs := read_table(text, "job_costs"):
+        without, ours = (costs[cases.STALL][side][0] for side in sites.SIDES)
+        blocks["stall"] = STALL_HEADLINE.format(ours, without)
     if waste := read_table(text, "waste"):
         rows = (cells for name, cells in waste.items() if name.startswith("64 nodes"))
         percents = (cells[side][0] for cells in rows for side in sites.SIDES)
