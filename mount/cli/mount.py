@@ -51,7 +51,7 @@ from mount.daemon.supervision.systemd import Notifier
 from mount.protocol import client
 from mount.protocol.answers import DrainAnswer
 from mount.protocol.calls import ask_worker
-from mount.protocol.requests import DrainRequest, StatusRequest
+from mount.protocol.requests import DrainRequest
 from mount.system import disk_copy, disk_dir, logind, mount_helper, run_dir
 from mount.system.exit_status import EXIT_NOT_DURABLE
 from mount.system.mounts import find_users
@@ -272,7 +272,7 @@ def mount(
         print_json({"mountpoint": os.path.abspath(mountpoint), "lane": lane} | node)
         return
     say(f"ckptfs on {mountpoint} (I/O path: {lane})")
-    report = report_of(run_dir.find(mountpoint), StatusRequest(is_new_mount=True))
+    report = report_of(run_dir.find(mountpoint))
     for text, colour in report_lines(report):
         say_wrapped(text, colour, err=bool(colour))
     if enrolment is not None:

@@ -51,7 +51,6 @@ from mount.node.builder import build_worker, import_stages
 from mount.node.node import Node
 from mount.node.opening import open_resources, settings_in
 from mount.node.others.pauses import Pauses
-from mount.node.reports.unowned import log_unowned
 from mount.system.shared_state import KERNEL_FILE
 from mount.upgrade.takeover import record_formats, require_same_formats
 from replicator.cluster.names.kept_directories import keep_node_ids
@@ -175,8 +174,6 @@ async def _serve(
             for fence in earlier.fences:
                 names.fences.add(fence)
             earlier.taken_over().save(run_dir / KERNEL_FILE)
-        if resources.fresh and arguments.get("foreground"):  # otherwise `ckptfs mount` prints it
-            nursery.start_soon(log_unowned, node)
         nursery.start_soon(ControlServer(node).serve, control)
         if node.core.settings.metrics:
             from mount.monitoring.metrics_server import MetricsServer  # main has loaded it

@@ -37,12 +37,11 @@ class PathRequest[AnswerT: answers.Answer](Request[AnswerT]):
 class StatusRequest(Request[answers.StatusAnswer], tag="status"):
     """Asks for the status of the mount. With *run*, a path, it has no warnings about files elsewhere.
 
-    *confirms*: first do what a `ConfirmRequest` does. *is_new_mount*: also look for objects without an owner.
+    *confirms*: first do what a `ConfirmRequest` does.
     """
 
     run: bytes = b""
     confirms: bool = False
-    is_new_mount: bool = False
 
 
 class ConfirmRequest(PathRequest[answers.ConfirmAnswer], tag="confirm"):

@@ -10,7 +10,6 @@ from mount.node.commands.job import Job
 from mount.node.commands.paths import PAGE_ENTRIES, key_of, path_of_inode, walk
 from mount.node.node import Node
 from mount.node.reports.status import node_status
-from mount.node.reports.unowned import unowned_warnings
 from mount.node.warnings import all_warnings
 from mount.protocol.answers import ConfirmAnswer, FileReport, LsAnswer, StatusAnswer
 from mount.protocol.errors import CommandError
@@ -33,8 +32,6 @@ async def do_status(node: Node, request: StatusRequest, job: Job) -> StatusAnswe
         status["warnings"] = all_warnings(node, key_of(request.run))
     # the keeper's notes on other nodes are some seconds old
     status["warnings"] += [text for text in confirmed.warnings() if text not in status["warnings"]]
-    if request.is_new_mount and caller.get().is_manager:
-        status["warnings"] += await unowned_warnings(node)
     return StatusAnswer(dict(status))
 
 

@@ -52,7 +52,7 @@ class Site:
         return [key for key in FILES if self._call("head_object", key)["Metadata"]]
 
     def cold_start(self, *options):
-        """Returns the warnings of a new mount, and that mount or a node that has joined it without *options*."""
+        """Returns a new mount, or a node that has joined it without *options*."""
         while self._mounts:
             self._mounts.pop().umount()
         if self._nodes is None:
@@ -61,7 +61,7 @@ class Site:
             self._nodes.url += "-new"
             self._mounts = [self._nodes.add("a", *self._store, *options)]
             self._mounts.append(self._nodes.add("b", *self._store))
-        return " ".join(self._mounts[0].warnings.split()), self._mounts[-1]
+        return self._mounts[-1]
 
     def reader(self, *options):
         return self._make_mount(extra_args=(*self._store, "--read-only", *options))
@@ -86,17 +86,14 @@ def wait(mount):
 @KINDS
 def test_run_goes_on_after_chown_and_a_cold_start(request, kind):
     site = Site(request, kind)
-    warnings, mount = site.cold_start("--mode", "1777")
-    assert "such as 'run', belong to root" in warnings
-    assert "chown -R USER" in warnings
+    mount = site.cold_start("--mode", "1777")
     assert not harm_done(mount, BOB)
     assert succeeds(mount, ALICE, ADD.format("checkpoint-0"))
     assert succeeds(mount, 0, f"rm own; chown -R {ALICE}:{ALICE} run")
     wait(mount)
     assert not site.copied()
 
-    warnings, mount = site.cold_start("--mode", "1777")
-    assert "such as 'top.pt'" in warnings
+    mount = site.cold_start("--mode", "1777")
     assert not harm_done(mount, BOB)
     assert (site.reader().path / "run/checkpoint-1/rng/0.pth").stat().st_uid == ALICE
     assert succeeds(mount, ALICE, GO_ON)
@@ -110,13 +107,12 @@ def test_run_goes_on_after_chown_and_a_cold_start(request, kind):
 @KINDS
 def test_run_goes_on_with_owner_after_a_mount_for_a_group(request, kind):
     site = Site(request, kind)
-    _, mount = site.cold_start("--mode", "2775", "--owner", f":{TEAM}")
+    mount = site.cold_start("--mode", "2775", "--owner", f":{TEAM}")
     assert not harm_done(mount, BOB)
     assert succeeds(mount, ALICE, ADD.format("checkpoint-0"))
     assert os.stat(mount.path / "run/checkpoint-0").st_gid == TEAM
 
-    warnings, mount = site.cold_start("--owner", str(ALICE))
-    assert "chown" not in warnings
+    mount = site.cold_start("--owner", str(ALICE))
     assert not harm_done(mount, BOB)
     assert not succeeds(mount, ALICE, "cat private/deep/secret")
     assert (site.reader("--owner", str(ALICE)).path / "run/latest").stat().st_uid == ALICE
