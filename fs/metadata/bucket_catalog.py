@@ -116,10 +116,6 @@ class BucketCatalog:
             except FsError:  # logged
                 await trio.sleep(RETRY_S)
 
-    async def restore(self, parent: int, name: bytes) -> None:
-        """Shows a deleted file or directory again, whose objects the store still has."""
-        self._state.restore(parent, name)
-
     def denies(self, parent: int, name: bytes) -> bool:
         """Returns whether a lookup would miss a name without asking the store."""
         return self._index.child(parent, name) is None and self._is_resolved(parent, name)

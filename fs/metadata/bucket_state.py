@@ -167,22 +167,6 @@ class BucketState:
                 index.add_links(parent, directories, attr.ctime_ns)
         return hidden
 
-    def restore(self, parent: int, name: bytes) -> None:
-        """Shows a deleted file or directory again, whose objects the store still has."""
-        index, key = self._index, self._paths.key(parent, name)
-        assert key is not None
-        index.require_space()
-        index.reserve(1)
-        file = self._objects.get(key)
-        found = listed_directory(key + "/")
-        if file is not None:
-            found = ListedObject(key, file.size, file.etag, file.at_ns)
-        with index.transaction():
-            for each in self._objects.at_or_below(key):
-                self._objects.drop(each.key)  # found again like those of an existing bucket
-            self._insert(parent, name, found)
-            index.touch_directory(parent, time.time_ns(), int(file is None))
-
     def _insert(self, parent: int, name: bytes, found: ListedObject) -> None:
         root, now_ns, ino = self._index.attr(ROOT_INO), time.time_ns(), self._index.next_ino()
         assert root is not None

@@ -4,6 +4,7 @@ Invariant: a key is the current path in the database. Code that moves a director
 """
 
 import posixpath
+import stat
 from collections.abc import Iterator
 
 from fs.metadata.database import Index
@@ -76,6 +77,12 @@ class ObjectKeys:
     def current_keys(self, ino: int) -> list[str]:
         """Like `keys`, for any node id of a file: another node's version may have the names now."""
         return self.keys(self._index.node_ids.current(ino))
+
+    def entries_in(self, directory: str) -> Iterator[tuple[str, Attr]]:
+        """Yields the keys and attributes in a directory, whose key is "" or ends in "/"."""
+        parent = self.find(directory) if directory else self._index.attr(ROOT_INO)
+        for entry in self._index.children(parent.ino, 0, -1) if parent else ():
+            yield directory + key_part(entry.name) + "/" * stat.S_ISDIR(entry.attr.mode), entry.attr
 
     def find(self, path: str) -> Attr | None:
         """Returns the attributes of the file or directory at a path, or None."""

@@ -48,6 +48,7 @@ class TrashEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 
     *stored_ns*: its upload. *deleted_ns*: its deletion in the mount. *trashed_ns*: the time of its record.
     *retain*: the setting of its rule at that time. *checkpoint*: the numbered path that it is or lies in.
+    *is_rotated*: a rule had kept it under its key, so it is no part of the deletion of its run.
     """
 
     key: str
@@ -65,6 +66,7 @@ class TrashEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     checkpoint: str = ""
     series: str = ""
     is_pointer: bool = False
+    is_rotated: bool = False
 
     @property
     def is_directory(self) -> bool:

@@ -437,6 +437,11 @@ class KeptSeries:
             for save in self.history.current.values()
         )
 
+    def is_saving(self) -> bool:
+        """Returns whether its newest save is incomplete, or the store is getting one."""
+        is_whole = all(save.is_complete for save in self.history.saves[-1:])
+        return self.record.store.target is not None or not is_whole
+
     @property
     def has_unknown_names(self) -> bool:
         return self.record.is_fixed and self.record.name.endswith(UNKNOWN_NAMES)
@@ -488,7 +493,6 @@ class SeriesBook:
         self._changes = itertools.count(1)
         self._first_change: dict[InodeNumber, int] = {}
         self._last_move: dict[InodeNumber, int] = {}
-        self._returning: tuple[list[Restoration], set[InodeNumber]] = [], set()
         self._kept: Counter[VersionId] = Counter()
         self._watching: dict[InodeNumber, set[KeptSeries]] = {}
 
@@ -748,9 +752,18 @@ class SeriesBook:
         """Other programs are still copying the checkpoints of these keys into the store."""
         self.half_copied = keys
 
-    def note_rejected(self, save: WholeSave) -> None:
-        """The job has deleted the store's safe save, and gone back to an earlier one."""
-        self.rejected |= {one.ino for one in (*save.files, *save.directories)}
+    def note_rejected(self, series: KeptSeries, save: WholeSave) -> None:
+        """A user has deleted a kept save during the next one, so no tier keeps it any longer."""
+
+        def without(tier: TierRecord) -> TierRecord:
+            saves = tier.safe, tier.target
+            return TierRecord(*(None if one and one.label == save.label else one for one in saves))
+
+        record, inos = series.record, {one.ino for one in save.files}
+        series.record = replace(record, ram=without(record.ram), store=without(record.store))
+        inos |= {one.ino for one in save.directories if self.group_of(one.key)}
+        series.removed |= inos
+        self.rejected |= inos
 
     def take_rejected(self) -> set[InodeNumber]:
         """Returns the inodes of such saves once, for their deletion in the store."""
@@ -818,25 +831,21 @@ class SeriesBook:
         """Returns whether another series needs a version, as a companion."""
         return self._kept.get(version, 0) > (version in series.kept)
 
-    def is_returning(self, ino: InodeNumber) -> bool:
-        """Returns whether a recovery is about to create an inode."""
-        plans = [
-            each.record.restoration for each in self.series.values() if each.record.restoration
-        ]
-        if plans != self._returning[0]:
-            self._returning = plans, {new for plan in plans for _, new in plan.restored}
-        return ino in self._returning[1]
-
     def spares(self, key: str, version: VersionId) -> bool:
         """Returns whether the object of a deleted file stays. The keeper reports when that may have ended."""
         series = self.series_of(key)
         if series is None or version[0] in series.removed:
             return False
         has_no_proof = not (series.record.is_fixed or series.record.store.safe or series.is_bare)
-        if series.is_released or not (
-            has_no_proof or not series.is_loaded or self.is_kept(version)
-        ):
+        if series.is_released:
             return False
+        if series.is_loaded and not (has_no_proof or version in series.kept):
+            # actor/step_4 stays while critic/step_5 is on its way. A final model does not keep step_4 in sight.
+            others = self.series.values() if self.is_kept(version) and not series.is_bare else ()
+            saving = [one for one in others if version in one.kept and one.is_saving()]
+            if not saving:
+                return False
+            saving[0].spare(version[0])
         series.spare(version[0])
         return True
 

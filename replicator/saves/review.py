@@ -284,6 +284,9 @@ class Reviewer:
         return self.writers(saves) if has_ended else set()
 
     async def _release_if_unused(self, series: KeptSeries) -> None:
+        for save in series.record.checkpoints():
+            if was_rejected(save, series, self._book, self._names):
+                self._book.note_rejected(series, save)
         record, idle_ns = series.record, self._names.now_ns() - series.used_ns
         is_over = idle_ns >= PATIENCE_NS or series.used_ns <= record.accepted_ns
         is_removed = was_removed(series, self._book, self._names, is_used=series.is_used())
@@ -355,10 +358,6 @@ class Reviewer:
                 label == tier.safe.label or save.saved_ns > tier.safe.saved_ns
                 for label, save in history.current.items()
             )
-            if tier.safe and was_rejected(tier.safe, series, self._book, self._names):
-                has_newer = False  # the one before it is safe again
-                if tier.safe == record.store.safe:
-                    self._book.note_rejected(tier.safe)
             tier = TierRecord(tier.safe, tier.target and self.available(tier.target))
             return partial(choose_target, tier, complete, has_newer=has_newer)
 

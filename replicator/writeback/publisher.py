@@ -528,7 +528,7 @@ class Publisher:
         if (
             not is_output
             or outputs.would_pass_removal(found)
-            or self.deletions.spares_small_file(found.unit)
+            or self.deletions.would_be_passed(found.unit)
         ):
             return True
         return outputs.would_pass_synced(found) or outputs.would_pass_unseen(found)

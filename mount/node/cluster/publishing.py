@@ -7,21 +7,17 @@ Invariants:
 """
 
 import logging
-from collections.abc import Iterable
-from functools import partial
 
 import trio
 
 from fs.metadata.object_table import StoredObject
 from fs.storage.base import as_directory
-from mount.node.cluster.joining import next_inos
 from mount.node.cluster.names import ClusterNames
 from mount.node.core import Core
 from mount.node.uploads import Uploads
-from replicator.cluster.etcd import EtcdError, Kv
+from replicator.cluster.etcd import EtcdError
 from replicator.replicas.locations import ReplicaLocations
 from replicator.writeback.cluster.begun_uploads import abort_leftovers
-from replicator.writeback.cluster.bucket_import import Importer
 from replicator.writeback.cluster.directory_import import DirectoryImport
 from replicator.writeback.cluster.leader import report_missing
 
@@ -50,7 +46,6 @@ class ClusterPublishing:
         self._background = names.background
         self._index = core.index
         self._objects = core.objects
-        self._paths = core.paths
         self._kernel = core.kernel
         self._locations = locations
         self._is_job = core.resources.is_job
@@ -73,22 +68,6 @@ class ClusterPublishing:
         if self._records.compares:
             self._records.begin()
             self.uploads.publisher.reconsider()
-
-    async def restore(self, parent: int, name: bytes) -> None:
-        """Recreates the names of deleted files whose objects the store still has."""
-        key = self._paths.key(parent, name)
-        if key is None:
-            return
-
-        def learn(records: Iterable[Kv]) -> None:
-            # otherwise the publisher takes the files for new ones, which replace the objects
-            with self._index.transaction():
-                self._records.learn(records)
-
-        old = {each.key: self._records.key_of(each) for each in self._objects.at_or_below(key)}
-        store, inos = self.uploads.transfer.store, partial(next_inos, self._index)
-        importer = Importer(self._etcd, store, inos, on_objects=learn, old_records=old)
-        await importer.restore(key)
 
     # objects that are missing from the store
 

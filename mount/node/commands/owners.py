@@ -2,25 +2,20 @@
 
 Invariants:
 - Root and the user who mounted pass every check.
-- A file that only the object store has belongs to the user in its object's metadata; to root if that is unknown.
 - No path leads through a symlink or "..".
 """
 
 import stat
-from collections.abc import Iterable
 
 from fs.checkpoints.records import Restoration, SavedFile
-from fs.metadata.bucket_entries import NO_ETAG
 from fs.metadata.database import Index
-from fs.metadata.object_table import StoredObject
 from fs.posix.vfs import Vfs
 from fs.storage.object_metadata import name_of_part
-from fs.types import PROVISIONAL, ROOT_INO, Attr
+from fs.types import ROOT_INO, Attr
 from mount.node.commands.paths import files_below, walk
 from mount.protocol.errors import Denied
 from mount.protocol.permissions import SEARCH, WRITE, caller
 from replicator.saves.site import Names
-from replicator.writeback.planning.retained_folders import folder_owner
 
 
 def require_own(uid: int) -> None:
@@ -38,29 +33,6 @@ async def own_files(vfs: Vfs, path: bytes) -> list[tuple[bytes, Attr]]:
     for _, file in files:
         require_own(file.uid)
     return files
-
-
-def require_own_objects(index: Index, objects: Iterable[StoredObject]) -> None:
-    """Raises Denied unless the objects are the caller's, and the caller could create their files."""
-    if not caller.get().is_manager:
-        for stored in objects:
-            require_own(_owner_of(stored))
-            if folder_owner(stored.key) != stored.uid:  # else ckptfs has moved it there
-                require_writable_place(index, stored.key)
-
-
-def has_own_objects(index: Index, objects: Iterable[StoredObject]) -> bool:
-    """Returns whether the objects are the caller's, and in directories that the caller may enter."""
-    user = caller.get()
-    return user.is_manager or all(
-        _owner_of(stored) == user.uid and _last_directory(index, stored.key) for stored in objects
-    )
-
-
-def _owner_of(stored: StoredObject) -> int:
-    if stored.key.endswith("/") and stored.etag == NO_ETAG:
-        return caller.get().uid  # the store has only the files of this directory
-    return 0 if stored.version == PROVISIONAL else stored.uid
 
 
 def is_reachable(index: Index, key: str) -> bool:

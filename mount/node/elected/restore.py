@@ -5,13 +5,11 @@ import os
 import posixpath
 import secrets
 import stat
-from functools import partial
 
 from msgspec.structs import replace
 
 from fs.checkpoints.names import ASIDE
 from fs.errors import CkptfsError, FsError
-from fs.metadata.bucket_catalog import BucketCatalog
 from fs.metadata.bucket_entries import DIRECTORY_MODE, path_of_key
 from fs.metadata.object_table import UNKNOWN_MTIME_NS
 from fs.posix.names import ASIDE_PLACE
@@ -24,17 +22,15 @@ from fs.threads import in_slices
 from fs.types import PROVISIONAL, RENAME_NOREPLACE, ROOT_INO, Attr, Change, Op
 from mount.node.commands.job import Job
 from mount.node.commands.owners import (
-    has_own_objects,
     is_reachable,
     require_own,
-    require_own_objects,
     require_reachable,
     require_writable_place,
 )
 from mount.node.commands.paths import key_of, walk
 from mount.node.elected.trash import UserTrash, is_below
 from mount.node.node import Node
-from mount.protocol.answers import Answer, RestoreAnswer, RetainedAnswer, RetainedReport
+from mount.protocol.answers import Answer, RestoreAnswer, RetainedAnswer
 from mount.protocol.errors import Denied, NoSuchFile
 from mount.protocol.permissions import caller
 from mount.protocol.requests import FollowRequest, RestoreRequest, RetainedRequest
@@ -48,16 +44,8 @@ ASIDE_MODE = 0o755
 
 async def list_retained(node: Node, request: RetainedRequest, job: Job) -> RetainedAnswer:
     """Returns the retained checkpoints and the trash at or below a path. Users see only their own."""
-    key, index, differences = (
-        key_of(request.path),
-        node.vfs.index,
-        node.require_uploads().differences,
-    )
-    require_reachable(index, key)
-    await differences.update()
-    found = await differences.retention.checkpoints(key, partial(has_own_objects, index))
-    checkpoints, others = await UserTrash(node, key).reports()
-    return RetainedAnswer([*(RetainedReport(*each) for each in found), *checkpoints], others)
+    require_reachable(node.vfs.index, key := key_of(request.path))
+    return await UserTrash(node, key).reports()
 
 
 async def restore(node: Node, request: RestoreRequest, job: Job) -> RestoreAnswer:
@@ -124,9 +112,7 @@ async def _restore(
     """Restores the latest deletion at or below *path*, or copies it to the path *to*."""
     entries = await deleted.entries()
     # `restore run` must not bring back the checkpoints that its job has rotated.
-    named = [
-        one for one in entries if not deleted.is_rotated(one) or is_below(path, one.checkpoint)
-    ]
+    named = [one for one in entries if not one.is_rotated or is_below(path, one.checkpoint)]
 
     def is_missing(entry: TrashEntry) -> bool:
         return bool(to) or not deleted.has_returned(entry)
@@ -152,14 +138,8 @@ async def _restore(
         deleted.require_same_places(chosen, free)
     deleted.trash.restoring.update(chosen)
     try:
-        if not to:
-            await _restore_in_place(node, path, [one for one in free if not one.record_key])
-        await _restore_copies(node, deleted, {k: v for k, v in free.items() if to or k.record_key})
-        returned = [
-            one
-            for one in chosen
-            if not (to or one.record_key) or deleted.has_returned(one, keys[one])
-        ]
+        await _restore_objects(node, deleted, dict(free))
+        returned = [one for one in chosen if deleted.has_returned(one, keys[one])]
         if not to:
             deleted.trash.undone_ns[path] = chosen[-1].deleted_ns
             done = (one for one in returned if one.record_key)
@@ -198,35 +178,15 @@ async def _free_keys(
     return free
 
 
-async def _restore_in_place(node: Node, path: str, entries: list[TrashEntry]) -> None:
-    """Gives their names back to objects that are still under their keys."""
-    uploads, paths = node.require_uploads(), node.core.paths
-    objects = list(filter(None, (node.core.objects.get(entry.key) for entry in entries)))
-    require_own_objects(node.vfs.index, objects)
-    checked = await uploads.object_check.check(objects)
-    if checked.missing or checked.unknown:
-        error = next(iter(checked.unknown.values()), "it was deleted or replaced there")
-        raise CkptfsError(f"the store does not have all of it: {error}")
-    restored: list[str] = []
-    for row in sorted(objects):
-        if restored and is_below(row.key, restored[-1]):
-            continue
-        steps = (step.rstrip("/") for step in (*prefixes_above(row.key), row.key))
-        top = next((one for one in steps if is_below(one, path) and not paths.find(one)), "")
-        directory, name = posixpath.split(top)
-        parent = await _restore_directory(node, directory)
-        await uploads.differences.update()
-        is_displaced = uploads.differences.retention.taken_directory(row) is not None
-        if not top or is_displaced or uploads.differences.count(top):
-            raise CkptfsError("it is being changed in the store; try again")
-        require_own_objects(node.vfs.index, node.core.objects.at_or_below(top))
-        await _restore_names(node, parent.ino, name_of_part(name))
-        restored.append(top)
-
-
-async def _restore_copies(node: Node, deleted: UserTrash, keys: dict[TrashEntry, str]) -> None:
+async def _restore_objects(node: Node, deleted: UserTrash, keys: dict[TrashEntry, str]) -> None:
     """Copies entries to some keys in the store, and shows them in the mount with the directories above them."""
+    assert node.arrivals is not None
     infos = await deleted.require_copies(list(keys))
+    # A retained object returns like one that another program has added.
+    staying = [one for one, key in keys.items() if key == one.copy]
+    await node.arrivals.forget(
+        [one.key for one in staying if one.checkpoint or not one.is_directory]
+    )
     directories = {key for entry, key in keys.items() if entry.is_directory}
     async for entry, key in in_slices(list(keys.items())):
         for above in prefixes_above(key) if key == entry.key else ():
@@ -247,17 +207,6 @@ async def _restore_copies(node: Node, deleted: UserTrash, keys: dict[TrashEntry,
             await node.vfs.setattr(
                 attr.ino, Change(mtime_ns=entry.mtime_ns), Op(attr.uid, attr.gid)
             )
-
-
-async def _restore_names(node: Node, parent: int, name: bytes) -> None:
-    """Creates a name in a directory, and all names below it, from the object store."""
-    if node.cluster is not None and node.cluster.publishing is not None:
-        await node.cluster.publishing.restore(parent, name)
-        return
-    assert isinstance(node.bucket, BucketCatalog)
-    if node.core.index.child(parent, name) is not None:
-        raise CkptfsError("exists already")
-    await node.bucket.restore(parent, name)
 
 
 async def _restore_directory(node: Node, path: str) -> Attr:

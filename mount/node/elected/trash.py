@@ -9,28 +9,29 @@ Invariants:
 import contextlib
 import stat
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
 import trio
 
 from fs.checkpoints.completeness import objection
 from fs.errors import CkptfsError
-from fs.metadata.object_table import UNKNOWN_MTIME_NS
+from fs.metadata.object_table import UNKNOWN_MTIME_NS, StoredObject
 from fs.metadata.paths import directory_of
 from fs.policy.series import UploadAction
 from fs.storage.base import ABSENT, HIDDEN, KeyTaken, ObjectInfo, as_directory
 from fs.storage.nested_stores import prefixes_above
-from fs.storage.object_metadata import PREFIX, key_part, name_of_part, rights_as_metadata
+from fs.storage.object_metadata import PREFIX, name_of_part, rights_as_metadata
 from fs.storage.trash import TrashEntry, copy_object, upload_again
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import ROOT_INO, Attr
 from mount.node.commands.owners import is_reachable
 from mount.node.node import Node
-from mount.protocol.answers import RetainedReport
+from mount.protocol.answers import RetainedAnswer, RetainedReport
 from mount.protocol.permissions import SEARCH, caller
 from replicator.writeback.others.bucket_watch import BucketWatch
-from replicator.writeback.planning.trash_contents import PAUSE_NS, deletions_in
+from replicator.writeback.planning.retention import PAGE_OBJECTS
+from replicator.writeback.planning.trash_contents import deletions_in
 from replicator.writeback.transfer.proof import head_or_none
 from replicator.writeback.transfer.stages import ObjectStep, in_stages
 from replicator.writeback.transfer.trash import REQUESTS
@@ -111,8 +112,7 @@ class UserTrash:
                 self._directories[entry.key].append(entry)
             if is_below(entry.key, self._path):
                 entries[entry.key, entry.etag, entry.stored_ns] = entry
-        rows = transfer.objects.at_or_below(self._path) if self._path else deleted.rows()
-        async for row in in_slices(rows):
+        async for row in self._rows():
             if transfer.paths.find(row.key) or row.key.startswith(HIDDEN + "/"):
                 continue
             if deleted.is_deleted(row) or not transfer.paths.current_keys(row.ino):
@@ -120,6 +120,19 @@ class UserTrash:
         for directory in sorted({directory_of(entry.key) for entry in entries.values()}):
             await self.look_up(directory)
         return list(entries.values())
+
+    async def _rows(self) -> AsyncIterator[StoredObject]:
+        """Yields the objects that may have lost their files. The top of a mount can have millions of others."""
+        objects = self._transfer.objects
+        async for row in in_slices(objects.at_or_below(self._path) if self._path else ()):
+            yield row
+        position, has_more = "", not self._path
+        while has_more:
+            position, rows = objects.deleted_page(position, PAGE_OBJECTS)
+            has_more = bool(position)
+            await trio.lowlevel.checkpoint()
+            for row in rows:
+                yield row
 
     def former_directory(self, key: str, entry: TrashEntry) -> TrashEntry | None:
         """Returns a directory above an entry as it was when it was deleted."""
@@ -142,48 +155,45 @@ class UserTrash:
     def has_returned(self, entry: TrashEntry, key: str = "") -> bool:
         return _stands_for(entry, self._transfer.paths.find(key or entry.key))
 
-    def is_rotated(self, entry: TrashEntry) -> bool:
-        """Returns whether a rule keeps an entry under its own key."""
-        row = None if entry.record_key else self._transfer.objects.get(entry.key)
-        return row is not None and self._differences.retention.is_retained(row)
-
     # ls --store
 
-    async def reports(self) -> tuple[list[RetainedReport], list[RetainedReport]]:
-        """Returns the checkpoints in the trash, and the topmost paths of each deletion that are no checkpoints."""
-        entries = await self.entries()
-        # A user cannot restore a checkpoint that has a file of another one.
-        shared = {
-            (one.checkpoint, one.deleted_ns // PAUSE_NS + near)
+    async def reports(self) -> RetainedAnswer:
+        """Returns the checkpoints that only the store has, and the topmost other paths of each deletion."""
+        answer, entries = RetainedAnswer(), await self.entries()
+        entries = [
+            one
             async for one in in_slices(entries)
-            if one.checkpoint and not (one.is_directory or caller.get().acts_for(one.uid))
-            for near in (-1, 0, 1)
-        }
-        own = [
-            entry
-            async for entry in in_slices(entries)
-            if self.is_own(entry) and not self.is_rotated(entry)
-            if (entry.checkpoint, entry.deleted_ns // PAUSE_NS) not in shared
-            if entry.is_directory or not self.has_returned(entry)
+            if one.is_directory or not self.has_returned(one)
         ]
-        checkpoints, others = list[RetainedReport](), list[RetainedReport]()
-        async for deletion in in_slices(deletions_in(own)):
-            directories = {entry.key for entry in deletion if entry.is_directory}
-            by_checkpoint, by_top = defaultdict(list), defaultdict(list)
-            async for entry in in_slices(deletion):
-                above = (key for key in prefixes_above(entry.key) if key in directories)
-                by_top[next(above, entry.checkpoint or entry.key).rstrip("/")].append(entry)
-                if entry.checkpoint and entry.record_key:
-                    by_checkpoint[entry.checkpoint].append(entry)
-            checkpoints += _reports(by_checkpoint, are_checkpoints=True)
-            tops = [top for top, some in by_top.items() if top != some[0].checkpoint]
-            crowded = Counter(map(directory_of, tops))
-            lines = defaultdict[str, list[TrashEntry]](list)
-            for top in tops:
-                home = directory_of(top)
-                lines[home + "*" if crowded[home] > LISTED_NAMES else top] += by_top[top]
-            others += _reports(lines, are_checkpoints=False)
-        return checkpoints, others
+        checkpoints = defaultdict[tuple[str, int | None], list[TrashEntry]](list)
+        async for number, deletion in in_slices(enumerate(deletions_in(entries))):
+            async for entry in in_slices(one for one in deletion if one.checkpoint):
+                if entry.record_key:
+                    checkpoints[entry.checkpoint, number].append(entry)
+                elif name := self._staying_checkpoint(entry):
+                    checkpoints[name, None].append(entry)
+            own = [one async for one in in_slices(deletion) if self.is_own(one)]
+            lines = await _by_topmost_path([one for one in own if not one.is_rotated])
+            answer.deleted += filter(None, (_report([path], some) for path, some in lines.items()))
+        async for (_, place), some in in_slices(checkpoints.items()):
+            files = [one for one in some if not one.is_directory]
+            # A user cannot restore a checkpoint that has a file of another one.
+            if (report := _report(sorted({one.checkpoint for one in some}), files)) and all(
+                map(self.is_own, files)
+            ):
+                report.problem = objection(one.key for one in files)
+                report.deleted_ns *= place is not None
+                answer.retained.append(report)
+        return answer
+
+    def _staying_checkpoint(self, entry: TrashEntry) -> str:
+        """Returns the checkpoint of an entry that stays under its key. It may have model_5.pt and optim_5.pt."""
+        row = self._transfer.objects.get(entry.key)
+        group = row and self._differences.retention.group_of(row)
+        is_changing = self._differences.is_pending(entry.key)
+        return (
+            "" if not group or is_changing or self._transfer.paths.find(group.entry) else group.name
+        )
 
     # restore
 
@@ -207,13 +217,8 @@ class UserTrash:
                     or is_below(self._path, group.entry)
                 ):
                     continue
-                children = self._transfer.index.children(now.ino, 0, -1)
-                keys = (
-                    key + key_part(one.name) + "/" * stat.S_ISDIR(one.attr.mode) for one in children
-                )
-                others = (
-                    one for one in map(book.group_of, keys) if one and one.series == group.series
-                )
+                groups = (book.group_of(other) for other, _ in paths.entries_in(key))
+                others = (one for one in groups if one and one.series == group.series)
                 numbers = [one.numbers for one in others if one.entry not in checkpoints]
                 if numbers and max(numbers) < group.numbers:
                     text = f"has a new run, whose job would resume from {group.label}"
@@ -226,6 +231,10 @@ class UserTrash:
         async def head(entry: TrashEntry) -> None:
             if info := await run_in_thread(head_or_none, store, entry.copy, abandon_on_cancel=True):
                 infos[entry] = info
+                if not (entry.record_key or entry.is_directory) and info.etag != entry.etag:
+                    raise CkptfsError(
+                        f"the store does not have all of it: {entry.key} was replaced there"
+                    )
             elif not entry.is_directory:
                 raise CkptfsError(
                     f"the store does not have all of it: {entry.key} is missing there"
@@ -241,6 +250,8 @@ class UserTrash:
         store = self._transfer.store
 
         def copy(entry: TrashEntry) -> None:
+            if keys[entry] == entry.copy:
+                return  # it is still under its key
             # The object of another program has no attributes, and would inherit other ones now.
             meta = rights_as_metadata(entry.mode, entry.uid, entry.gid)
             if entry.mtime_ns != UNKNOWN_MTIME_NS:
@@ -305,7 +316,7 @@ class UserTrash:
         """Erases the caller's entries, and keeps their objects that are still leaving out of the trash."""
         user = caller.get()
         own = [one async for one in in_slices(await self.entries()) if self.is_own(one)]
-        own = [one async for one in in_slices(own) if not self.is_rotated(one)]
+        own = [one async for one in in_slices(own) if one.record_key or not one.is_rotated]
         async for entry in in_slices(own):
             self.trash.forgo(entry)
         await self.trash.erase(entry for entry in own if entry.record_key)
@@ -321,16 +332,24 @@ class UserTrash:
         return own
 
 
-def _reports(
-    lines: dict[str, list[TrashEntry]], *, are_checkpoints: bool
-) -> Iterable[RetainedReport]:
-    for path, entries in lines.items():
-        if files := [entry for entry in entries if not entry.is_directory]:
-            yield RetainedReport(
-                [path],
-                len(files),
-                sum(file.size for file in files),
-                max(file.stored_ns for file in files),
-                objection(file.key for file in files) if are_checkpoints else "",
-                max(entry.deleted_ns for entry in entries),
-            )
+async def _by_topmost_path(deletion: list[TrashEntry]) -> dict[str, list[TrashEntry]]:
+    """Returns the entries of each deleted path that is no checkpoint."""
+    directories = {entry.key for entry in deletion if entry.is_directory}
+    by_top, lines = defaultdict(list), defaultdict[str, list[TrashEntry]](list)
+    async for entry in in_slices(deletion):
+        above = (key for key in prefixes_above(entry.key) if key in directories)
+        by_top[next(above, entry.checkpoint or entry.key).rstrip("/")].append(entry)
+    tops = [top for top, some in by_top.items() if top != some[0].checkpoint]
+    crowded = Counter(map(directory_of, tops))
+    for top in tops:
+        home = directory_of(top)
+        lines[home + "*" if crowded[home] > LISTED_NAMES else top] += by_top[top]
+    return lines
+
+
+def _report(paths: list[str], entries: list[TrashEntry]) -> RetainedReport | None:
+    if not (files := [entry for entry in entries if not entry.is_directory]):
+        return None
+    size_bytes, stored_ns = sum(one.size for one in files), max(one.stored_ns for one in files)
+    deleted_ns = max(entry.deleted_ns for entry in entries)
+    return RetainedReport(paths, len(files), size_bytes, stored_ns, "", deleted_ns)

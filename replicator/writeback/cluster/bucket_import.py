@@ -18,7 +18,7 @@ import itertools
 import logging
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -57,7 +57,7 @@ from fs.storage.retry import Backoff, RetryDeadline
 from fs.storage.store_size import is_large_directory
 from fs.threads import for_each, run_in_thread
 from fs.types import ROOT_NUMBER, Attr, InodeNumber
-from replicator.cluster.etcd import Etcd, Kv, Txn, Unavailable, below
+from replicator.cluster.etcd import Etcd, Txn, Unavailable, below
 from replicator.cluster.names.model import records
 from replicator.cluster.schema import IMPORTED_KEY, UNLISTED_KEY
 from replicator.writeback.cluster.store_records import encode_object
@@ -104,9 +104,7 @@ class Importer:
     """Creates the files that the objects of *store* describe.
 
     *next_inos* returns unused inode numbers. *on_progress* is called every PROGRESS_S: an import may take hours.
-
-    *on_objects* is called with the records of objects before their files exist. *old_records*: the keys of the records
-    that these replace, by object key. *patience_s*: for a silent store.
+    *patience_s*: for a silent store.
     """
 
     def __init__(
@@ -115,14 +113,10 @@ class Importer:
         store: ObjectStore,
         next_inos: Callable[[int], list[int]],
         on_progress: Callable[[], None] = lambda: None,
-        on_objects: Callable[[Iterable[Kv]], None] = lambda found: None,
-        old_records: Mapping[str, bytes] = MappingProxyType({}),
         patience_s: float = RETRY_FOR_S,
     ) -> None:
         self._patience_s = max(patience_s, RETRY_FOR_S)
-        self._old_records = old_records
         self._on_progress = on_progress
-        self._on_objects = on_objects
         self._reported_s = 0.0
         self._logged_s = float("-inf")
         self._etcd = etcd
@@ -324,10 +318,8 @@ class Importer:
                 new = list(
                     map(self._inode_of, missing, self._next_inos(len(missing)), strict=False)
                 )
-                self._on_objects(Kv(*row, 0) for each in new for row in each.object_records())
                 if new:
-                    with trio.CancelScope(shield=True):  # the node counts on these records now
-                        await self._commit(new)
+                    await self._commit(new)
 
     def _parents(self, found: list[_Object]) -> Iterator[_Object]:
         """Yields the directories above *found* that are not known yet."""
@@ -381,8 +373,6 @@ class Importer:
         put_name(txn, self._place(each.parts), each.attr, each.target)
         for key, value in each.object_records():
             txn.put(key, value)
-            if old := self._old_records.get(records.object_of(key)[1]):
-                txn.delete(old)
 
 
 async def has_store_names(etcd: Etcd) -> bool:

@@ -2,7 +2,7 @@
 
 Invariants:
 - The publishing node (replicator.writeback.cluster.leader) knows all objects and all names. It ignores records from
-  etcd, because its own are newer. The exception is a deleted file that was restored.
+  etcd, because its own are newer.
 - Every other node follows the records of files that it wrote. It looks up others when it needs them
   (replicator.replicas.locations), and forgets them together with their files.
 """
@@ -77,13 +77,8 @@ class StoreRecords:
             if not self.is_publisher:
                 if record is not None or is_known:
                     self._set(name, record)
-            elif found is None:
-                continue
-            elif record is None:
-                if is_known:  # else the key was used again
-                    self._on_missing(found)
-            elif not is_known and record.etag == found.etag and self._is_deleted(found.ino):
-                self._set(name, record)  # the file was restored under a new inode
+            elif found and record is None and is_known:  # else the key was used again
+                self._on_missing(found)
 
     def replace(self, old: Iterable[StoredObject], kvs: list[Kv]) -> None:
         """Replaces the local records of some objects. Raises BadRecord."""
@@ -94,12 +89,6 @@ class StoreRecords:
             if found.key not in existing:
                 self._set(found.key, None)
         self.learn(kvs)
-
-    def _is_deleted(self, ino: int) -> bool:
-        attr = self._transfer.index.attr(ino)
-        if attr is None:
-            return not self._publisher.schedule.book.is_returning(self._node_ids.ino(ino))
-        return not attr.nlink
 
     def _set(self, name: str, record: StoredObjectRecord | None) -> None:
         objects = self._transfer.objects

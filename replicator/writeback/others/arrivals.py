@@ -37,12 +37,13 @@ from fs.storage.directory.tree import last_name, parent_of
 from fs.storage.directory.updated_files import LOCK, SUFFIXES, belongs_to_fork, updates_of
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.object_metadata import MAX_VERSION
-from fs.threads import in_slices, run_in_thread
+from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import ROOT_INO, STAT_BITS, Attr
 from replicator.writeback.publisher import Publisher
 from replicator.writeback.transfer.proof import is_from_ckptfs
 
 MAX_REMEMBERED = 100_000
+REQUESTS = 16
 NOBODY = -1  # a user without files
 
 
@@ -157,6 +158,20 @@ class Arrivals:
         keys = await run_in_thread(self._keys_at, path, self._root(), abandon_on_cancel=True)
         find = self._transfer.paths.find
         return [key async for key in in_slices(keys) if not (self._objects.get(key) or find(key))]
+
+    async def forget(self, keys: list[str]) -> None:
+        """Drops the records of deleted files whose objects have stayed, so that these can be added again."""
+        differences, rows = (
+            self._publisher.differences,
+            list(filter(None, map(self._objects.get, keys))),
+        )
+        if any(map(differences.is_changing, keys)):
+            raise CkptfsError("it is being changed in the store; try again")
+        with self._transfer.index.transaction():
+            for row in rows:
+                self._objects.drop(row.key)
+                differences.recheck(row.ino)
+        await for_each(rows, lambda row: self._transfer.announce(row, None), REQUESTS)
 
     async def add_all(self, keys: list[str]) -> list[int]:
         """Adds objects and their directories. Returns the sizes of the files."""

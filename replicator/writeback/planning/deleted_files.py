@@ -1,8 +1,7 @@
 """Remembers when stored files were deleted, and tells the routine deletions of a job from all others.
 
 Invariants:
-- A checkpoint was *rotated* only if its run has not been removed since, and still has a later one of the same user; or
-  if the store had a later safe one, and the run was removed by another deletion.
+- A checkpoint was *rotated* only if its run has not been removed since, and still has a later one of the same user.
 - In doubt, a deletion is no routine. That costs a copy in the trash, and the opposite would cost the file.
 - The times are those at which this node has seen the changes, so no two clocks are compared.
 """
@@ -21,8 +20,7 @@ from fs.metadata.object_table import ObjectTable, StoredObject
 from fs.metadata.paths import ObjectKeys, directory_of
 from fs.metadata.sidecars import database_of
 from fs.storage.nested_stores import prefixes_above
-from fs.storage.object_metadata import key_part
-from fs.types import ROOT_INO, Attr
+from fs.types import Attr
 from fs.writers.writes import Write, Writer, role_in_job
 from replicator.saves.book import SeriesBook
 from replicator.writeback.planning.trash_contents import PAUSE_NS
@@ -38,7 +36,7 @@ _Series = tuple[str, str, int, bool]  # directory, name, owner, and whether only
 class _Deletion(NamedTuple):
     ino: int
     at_ns: int
-    is_replaced: bool = False  # it was rotated, and a later checkpoint was safe in the store
+    was_retained: bool = False  # a rule has kept it beside a later checkpoint
 
 
 def _remember[T](table: dict[str, T], key: str, value: T) -> None:
@@ -107,19 +105,20 @@ class DeletedFiles:
                 if key.endswith("/"):
                     _remember(self._directories, key, self._seen[key])
 
-    def note_replaced(self, row: StoredObject, group: Group) -> None:
-        """Notes that a deleted checkpoint stays although the store has a later safe one: final.pt may rely on it."""
-        if self.is_deleted(row) and self._is_by_rotation(row, group):
-            self._seen[row.key] = self._seen[row.key]._replace(is_replaced=True)
+    def note_retained(self, row: StoredObject) -> None:
+        """Notes that a rule keeps a deleted checkpoint under its keys."""
+        if self.is_deleted(row):
+            self._seen[row.key] = self._seen[row.key]._replace(was_retained=True)
 
     # answers
 
     def is_deleted(self, row: StoredObject) -> bool:
         return (seen := self._seen.get(row.key)) is not None and seen.ino == row.ino
 
-    def rows(self) -> list[StoredObject]:
-        """Returns the objects of the files that were deleted since the start of this worker."""
-        return list(filter(None, map(self._objects.get, self._seen)))
+    def was_retained(self, row: StoredObject, until_ns: int) -> bool:
+        """Returns whether a rule has kept a checkpoint for longer than an `rm -r` of its run would."""
+        is_earlier = until_ns - self.deleted_ns(row) > PAUSE_NS
+        return is_earlier and self.is_deleted(row) and self._seen[row.key].was_retained
 
     def deleted_ns(self, row: StoredObject) -> int:
         """Returns when a file was deleted; now, if that was before the start of this worker."""
@@ -173,18 +172,16 @@ class DeletedFiles:
 
     def _list(self, home: str) -> None:
         self._listed.add(home)
-        attr = self._paths.find(home) if home else self._index.attr(ROOT_INO)
         newest: dict[_Series, Group] = {}
-        for entry in self._index.children(attr.ino, 0, -1) if attr else ():
-            path = home + key_part(entry.name)
-            key = path + "/" * stat.S_ISDIR(entry.attr.mode)
+        for key, attr in self._paths.entries_in(home):
+            path = key.removesuffix("/")
             group = self._book.grouping.place(key)[1] or guess(key)
-            if group is not None and not stat.S_ISLNK(entry.attr.mode) and self._is_filled(path):
+            if group is not None and not stat.S_ISLNK(attr.mode) and self._is_filled(path):
                 files = (one for one in self._objects.below(path + "/") if one.key[-1] != "/")
                 first = self._objects.get(path) or next(files, None)
                 is_stored = first is not None and not self.is_deleted(first)
                 for in_store in {False, is_stored}:
-                    series = home, group.series, entry.attr.uid, in_store
+                    series = home, group.series, attr.uid, in_store
                     if series not in newest or group.numbers > newest[series].numbers:
                         newest[series] = group
         if len(self._newest) > MAX_REMEMBERED:
@@ -196,10 +193,7 @@ class DeletedFiles:
         key, group = row.key, self._book.group_of(row.key)
         removed = self.removed_directory(row)
         if group is not None and self.has_lost_run(row, group):
-            seen, removal = self._seen.get(key), self._directories.get(removed)  # rm -r run
-            return bool(
-                seen and removal and seen.is_replaced and removal.at_ns - seen.at_ns > PAUSE_NS
-            )
+            return False  # rm -r run
         if removed and self._paths.find(removed) is not None:
             return self._is_saved_over(removed)  # rm -r ckpt; mkdir ckpt
         if not removed and self._paths.find(key) is not None:
@@ -207,7 +201,8 @@ class DeletedFiles:
         if is_staged(removed or key):
             return True  # last.pt.tmp, or step_5.tmp/
         if group is not None:
-            if self._is_by_rotation(row, group):
+            is_rotated = not self._is_filled(group.entry) and self.is_rotated(row, group)
+            if is_rotated and not self._is_by_person(row, directory_of(group.entry)):
                 return True  # step_1/ beside step_2/
         elif not removed and stat.S_ISREG(row.mode):
             if database := database_of(os.fsencode(key)):
@@ -218,10 +213,6 @@ class DeletedFiles:
                 return True  # STOP, or the job's RUNNING.txt
         # best_0.91.pt after best_0.93.pt, or the names of a series that ckptfs has yet to learn
         return row.is_data and self._was_saved_again(row, removed) and not is_retained()
-
-    def _is_by_rotation(self, row: StoredObject, group: Group) -> bool:
-        is_rotated = not self._is_filled(group.entry) and self.is_rotated(row, group)
-        return is_rotated and not self._is_by_person(row, directory_of(group.entry))
 
     def _is_by_person(self, row: StoredObject, home: str) -> bool:
         """Returns whether the record shows that a file was deleted by no part of a job that saves in *home*."""

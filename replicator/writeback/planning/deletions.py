@@ -5,7 +5,8 @@ Invariants:
 - So does a checkpoint that a user has removed while the next save is open, once the keeper has let it go.
 - The keeper cannot keep an object under its name once a cut has brought a whole save like it, or as many bytes of
   numbered weights that were written beside it before its deletion. It then gets a spare key.
-- Nor can it keep a fixed name beside newer weights of that save, or a small file such as a lock beside a later fsync.
+- Nor can it keep a fixed name beside newer weights of that save. Beside a later fsync, it keeps only a checkpoint
+  that has made room for the next one.
 - While the store is full, old checkpoints go early, and what the job had deleted before it wrote the waiting files.
   Without ckptfs it would not have come to its later deletions: `gzip` fails, and leaves the original.
 - No object of a file that still has a name goes early.
@@ -16,7 +17,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
-from fs.checkpoints.names import is_best
+from fs.checkpoints.kinds import WEIGHTS, kind_of
+from fs.checkpoints.names import is_best, is_staged
 from fs.metadata.object_table import StoredObject
 from fs.policy.series import UploadAction, UploadDecision
 from fs.storage.base import SPARE
@@ -80,20 +82,26 @@ class EarlyDeletions:
         kept = (changes[key] for key, decision in stays.items() if decision is KEPT)
         return {found.old.ino for found in kept if found.old and not found.new}
 
-    def spares_small_file(self, unit: str) -> bool:
+    def would_be_passed(self, unit: str) -> bool:
         """Returns whether the store still has a deleted file that the next round with a synced one removes."""
-        book, objects = self._schedule.book, self._transfer.objects
-        rows = (row for ino in self.spared_in(unit) for row in objects.of(ino))
-        return any(
-            not (
-                row.is_data
-                or row.key.startswith(SPARE)
-                or row.key.endswith("/")
-                or book.group_of(row.key)
-            )
-            and self._transfer.paths.find(row.key) is None
-            for row in rows
-        )
+        rows = (row for ino in self.spared_in(unit) for row in self._transfer.objects.of(ino))
+        return any(map(self._leaves_before_fsync, rows))
+
+    def _leaves_before_fsync(self, row: StoredObject) -> bool:
+        book = self._schedule.book
+        if (series := book.series_of(row.key)) is None or self._transfer.paths.find(row.key):
+            return False
+        if not (row.is_data or book.group_of(row.key)):
+            return True  # saving.lock
+        if any(one.habit.deletes_first for one in series.record.checkpoints()):
+            return False
+        # The keeper may not have seen the first file of the next save yet.
+        for home in series.record.homes:
+            for key, attr in self._transfer.paths.entries_in(home):
+                is_saved = book.group_of(key) or kind_of(key, attr.size) is WEIGHTS
+                if is_staged(key) or (is_saved and book.series_of(key) is series):
+                    return False
+        return True
 
     async def replaced_by(
         self, spared: set[int], uploads: list[Difference], *, is_whole: bool
@@ -143,8 +151,8 @@ class EarlyDeletions:
             # After `rm a.pt b.pt`, a new a.pt beside the old b.pt would load without an error.
             is_fixed = name == rows[0].key and not (name.endswith("/") or book.group_of(name))
             is_mixed = overwritten_ns[series] >= (deletion.began_ns if deletion else 1)
-            is_passed = is_fixed and (is_mixed or (has_synced and not rows[0].is_data))
-            if is_alike or is_superseded or is_passed:
+            is_passed = has_synced and self._leaves_before_fsync(rows[0])
+            if is_alike or is_superseded or (is_fixed and is_mixed) or is_passed:
                 replaced[series].extend(rows)
         return replaced
 

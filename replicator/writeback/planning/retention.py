@@ -17,13 +17,10 @@ Invariants:
 import itertools
 import stat
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple, Protocol
 
-import trio
-
 from fs.checkpoints.aside import original_key
-from fs.checkpoints.completeness import objection
 from fs.checkpoints.kinds import WEIGHTS, kind_of
 from fs.checkpoints.names import Group, guess, may_be_of_one_rank, recognise
 from fs.metadata.bucket_entries import DIRECTORY_MODE
@@ -58,16 +55,6 @@ class _StoredCheckpoint(NamedTuple):
 
 
 _StoredCheckpoints = dict[str, dict[int, _StoredCheckpoint]]  # by name, then by owner
-
-
-class RetainedCheckpoint(NamedTuple):
-    """A checkpoint that only the object store has. *keys*: of its entries. *at_ns*: time of the last upload."""
-
-    keys: list[str]
-    files: int
-    size_bytes: int
-    at_ns: int
-    problem: str
 
 
 class PendingChanges(Protocol):
@@ -131,16 +118,9 @@ class Retention:
         if self._is_saved_again(group) or self._is_moved(found, group):
             return False
         if self._has_rule(found, group) and self._is_superseded(found, group):
+            self.deleted.note_retained(found)
             return True
-        if not self._book.spares(found.key, version) or self._is_former_link(found):
-            return False
-        series = self._book.named(group.series)
-        if series is None or version in series.kept or not series.record.store.safe:
-            return True
-        # Only final.pt needs step_20/, which was written with it. A new mount must not show that after the job's end.
-        if self._has_later_safe(group):
-            self.deleted.note_replaced(found, group)
-        return not series.is_bare
+        return self._book.spares(found.key, version) and not self._is_former_link(found)
 
     def _is_former_link(self, found: StoredObject) -> bool:
         """Returns whether the keeper needs step_1/base.bin only under the name of its hard link, step_2/base.bin."""
@@ -155,18 +135,23 @@ class Retention:
         group = self.group_of(found)
         return bool(group and not self._is_moved(found, group) and self._has_rule(found, group))
 
+    def is_rotated(self, found: StoredObject, due_ns: int) -> bool:
+        """Returns whether a rule keeps an object under its key, or did so until another deletion at *due_ns*."""
+        if self.deleted.was_retained(found, due_ns):
+            return True
+        group = self.group_of(found)
+        return bool(group and self.is_retained(found) and self._is_superseded(found, group))
+
     def _is_superseded(self, found: StoredObject, group: Group) -> bool:
         """Returns whether a new mount would show a later checkpoint beside a deleted one."""
         if self.deleted.is_rotated(found, group, in_store=True):
             return True
         # The job deletes its only checkpoint before it saves the next. The keeper has that one meanwhile.
-        return self._has_later_safe(group) and not self.deleted.has_lost_run(found, group)
-
-    def _has_later_safe(self, group: Group) -> bool:
         series = self._book.named(group.series)
         safe = series and series.record.store.safe
         newest = self._book.group_of(safe.files[0].key) if safe and safe.files else None
-        return newest is not None and newest.numbers > group.numbers
+        is_later = newest is not None and newest.numbers > group.numbers
+        return is_later and not self.deleted.has_lost_run(found, group)
 
     def note_removal(self, key: str) -> None:
         """Notes that a file has lost its name."""
@@ -454,25 +439,6 @@ class Retention:
                 self._has_reviewed_all = True
                 return
 
-    async def checkpoints(
-        self, prefix: str, is_shown: Callable[[list[StoredObject]], bool] = bool
-    ) -> list[RetainedCheckpoint]:
-        """Returns the checkpoints at or below a path ("": all) that only the store has, if *is_shown* their objects."""
-        found: dict[str, list[StoredObject]] = {}
-        position = prefix[:-1]  # sorts before all keys below it
-        while True:
-            position, deleted = self._objects.deleted_page(position, PAGE_OBJECTS)
-            for each in deleted:
-                group = self.group_of(each)
-                is_below = not prefix or f"{each.key}/".startswith(f"{prefix}/")
-                if group is not None and is_below and not self._changes.is_pending(each.key):
-                    found.setdefault(group.name, []).append(each)
-            if not position or position > f"{prefix}0" > "0":
-                break
-            await trio.lowlevel.checkpoint()
-        checkpoints = (self._describe(objects) for objects in found.values() if is_shown(objects))
-        return [each for each in checkpoints if not any(map(self._paths.find, each.keys))]
-
     def group_of(self, found: StoredObject) -> Group | None:
         """Returns the checkpoint of an object, also under a name that only `retain` takes for one."""
         if not (folder := folder_of(found.key)):
@@ -480,14 +446,3 @@ class Retention:
         key = original_key(found.key)
         group = None if key == folder else self._grouping.place(key)[1] or guess(key)
         return group and group._replace(name=folder + group.name, entry=folder + group.entry)
-
-    def _describe(self, objects: list[StoredObject]) -> RetainedCheckpoint:
-        keys = {group.entry for group in map(self.group_of, objects) if group is not None}
-        files = [each for each in objects if not each.key.endswith("/")]
-        return RetainedCheckpoint(
-            sorted(keys),
-            len(files),
-            sum(each.size for each in files),
-            max(each.at_ns for each in objects),
-            objection(each.key for each in files) if files else "it has no files",
-        )

@@ -131,12 +131,14 @@ class Trash:
         """Returns the entry of a deleted file. Without *copy*, its object is still under its own key."""
         retention, deleted = self._differences.retention, self._deleted
         group = retention.group_of(row)
-        at_ns = deleted.deleted_ns(row) if retention.is_retained(row) else deleted.lost_ns(row)
+        change = self._differences.at(row.key)
+        is_rotated = retention.is_rotated(row, change.since_ns if change else 0)
+        at_ns = deleted.deleted_ns(row) if is_rotated else deleted.lost_ns(row)
         at_ns = min([at_ns, *(one.deleted_ns for one in self._removals_above(row))])
         return TrashEntry(
             row.key, copy or row.key, row.etag, row.size, row.mode, row.uid, row.gid, row.mtime_ns, row.at_ns,
             at_ns, self._transfer.now_ns(), self._retain_text(row),
-            group.entry if group else "", group.series if group else "", bool(row.names),
+            group.entry if group else "", group.series if group else "", bool(row.names), is_rotated,
         )  # fmt: skip
 
     def _removals_above(self, row: StoredObject) -> Iterator[TrashEntry]:

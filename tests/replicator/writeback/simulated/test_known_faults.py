@@ -2,22 +2,11 @@
 
 import pytest
 
-from tests.replicator.writeback.simulated.test_passed_deletions import files_after_loss, weights
+from tests.replicator.writeback.simulated.test_passed_deletions import weights
 from tests.support.virtual.cluster import run
 from tests.support.virtual.writer import Process
 
 pytestmark = [pytest.mark.slow, pytest.mark.xfail(strict=True, raises=AssertionError)]
-
-
-def test_a_deleted_checkpoint_stays_deleted():
-    async def program(cluster, job):
-        for step in 1, 2, 3:
-            await job.write("run/model.pt", weights(step))
-            await cluster.sleep(100)
-        await job.remove("run/model.pt")
-        await job.write_and_sync("run/out.db", b"x")
-
-    assert files_after_loss(program) == {"run/out.db": b"x"}
 
 
 def test_a_part_that_is_deleted_in_the_bucket_stays_deleted():

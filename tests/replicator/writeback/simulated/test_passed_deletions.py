@@ -61,12 +61,32 @@ def test_a_removed_lock_does_not_return_beside_a_later_fsync(lock, synced):
     assert files_after_loss(program) == {"run/model.pt": b"3", synced: b"x"}
 
 
-def test_deleted_weights_stay_beside_a_synced_log():
+@pytest.mark.parametrize("is_bucket", [True, False])
+@pytest.mark.parametrize("name", ["model.pt", "step_#/model.pt"])
+def test_a_deleted_checkpoint_stays_deleted(tmp_path, name, is_bucket):
     async def program(cluster, job):
         for step in 1, 2, 3:
+            await job.write(f"run/{name}".replace("#", str(step)), weights(step))
+            await job.remove(f"run/step_{step - 1}")
+            await cluster.sleep(100)
+        await job.remove("run/" + name.replace("#/model.pt", "3"))
+        await job.write_and_sync("run/out.db", b"x")
+
+    assert files_after_loss(program, None if is_bucket else tmp_path) == {"run/out.db": b"x"}
+
+
+@pytest.mark.parametrize("sign", ["habit", "next save"])
+def test_weights_that_make_room_stay_beside_a_synced_log(sign):
+    async def program(cluster, job):
+        for step in 1, 2, 3:
+            if sign == "habit":
+                await job.remove("run/model.pt")
+                await cluster.sleep(1)
             await job.write("run/model.pt", weights(step))
             await cluster.sleep(100)
         await job.remove("run/model.pt")
+        if sign == "next save":
+            await job.begin("run/model.pt", weights(4))
         await job.write_and_sync("run/out.db", b"x")
 
     assert files_after_loss(program) == {"run/model.pt": b"3", "run/out.db": b"x"}

@@ -66,10 +66,6 @@ def test_a_new_publisher_does_not_divide_a_deletion():
     play_seed(116, is_directory=False)
 
 
-COMPANION = "a rotated save stays for final.safetensors if its series changes just after a wait"
-ROTATED = "retained checkpoints in the trash count as a deletion at the time of their rotation"
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "is_directory"),
@@ -79,8 +75,8 @@ ROTATED = "retained checkpoints in the trash count as a deletion at the time of 
         (202, True),
         (207, True),
         (1032, False),
-        pytest.param(1055, False, marks=pytest.mark.xfail(strict=True, reason=COMPANION)),
-        pytest.param(2060, True, marks=pytest.mark.xfail(strict=True, reason=ROTATED)),
+        (1055, False),
+        (2060, True),
     ],
 )
 def test_stories_that_have_found_faults(seed, is_directory):
@@ -180,15 +176,16 @@ def test_a_person_who_removes_an_older_checkpoint_can_undo_it():
     play(story, is_directory=True)
 
 
+@pytest.mark.parametrize("earlier", [[20], []], ids=["second", "first"])
 @pytest.mark.parametrize(("retain", "nodes"), [(None, 1), ("all", 1), (None, 2)])
-def test_a_checkpoint_removed_during_the_next_save_stays_away(retain, nodes):
+def test_a_checkpoint_removed_during_the_next_save_stays_away(retain, nodes, earlier):
     async def story(team):
-        await train(team, 20, 30)
+        await train(team, *earlier, 30)
         await Process(team.node).begin(f"{RUN}/step_40/model.pt", weights(40))
         await rm(team, f"{RUN}/step_30")
         await team.cluster.sleep(120)
         await team.replace_all()
-        assert steps_in(await team.files(), RUN) == [20]
+        assert steps_in(await team.files(), RUN) == earlier
         assert f"{RUN}/step_30" in await team.listed()
 
     play(story, retain=retain, nodes=nodes)
