@@ -57,7 +57,12 @@ def is_in_finished_save(key: str, series: DeclaredSeries) -> bool:
 
 def patterns_of(key: str) -> set[str]:
     """Returns the patterns that a file matches, under the name that it will get."""
-    return {_pattern(home, rest) for home, rest in _places(key)}
+    patterns = set[str]()
+    for home, rest in _places(key):
+        above, slash, name = home.removesuffix("/").rpartition("/")
+        final = home and f"{above}{slash}{_final_name(name)}/"  # last.tmp/ will replace last/
+        patterns |= {_pattern(home, rest), _pattern(final, rest)}
+    return patterns
 
 
 def _places(key: str) -> list[tuple[str, str]]:
@@ -67,5 +72,8 @@ def _places(key: str) -> list[tuple[str, str]]:
 
 
 def _pattern(home: str, rest: str) -> str:
-    names = (_TEMPORARY_PART.sub("", one) if is_temporary(one) else one for one in rest.split("/"))
-    return f"{home}/{role_of('/'.join(names))}"
+    return f"{home}/{role_of('/'.join(map(_final_name, rest.split('/'))))}"
+
+
+def _final_name(name: str) -> str:
+    return _TEMPORARY_PART.sub("", name) if is_temporary(name) else name

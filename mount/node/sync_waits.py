@@ -4,8 +4,8 @@ Invariants:
 - No timeout ends a wait with success. The size of a file does not shorten it.
 - A file of a declared series with a safe save does not wait: a recovery would undo its save. Nor does a shard of
   the gateway, whose client asks only for RAM.
-- Under fixed names, a correction looks like the start of the next save. So only a process counts as saving that had
-  synced such a file before the marker of the safe save.
+- Under fixed names, a correction looks like the start of the next save. So a process counts as saving only if it had
+  synced such a file before the marker of the safe save, or if it writes its shard together with another rank.
 - Without another node, the store has the only copy of the names too. So the rename that follows a sync waits too,
   a later one waits in the fsync of a directory, and so does the deletion of a journal, which is SQLite's commit.
 """
@@ -20,11 +20,14 @@ from typing import TYPE_CHECKING
 import trio
 
 from fs.checkpoints.declared_series import GATEWAY_FILE, is_in_finished_save, patterns_of
+from fs.checkpoints.kinds import WEIGHTS, kind_of
+from fs.checkpoints.records import DeclaredSeries
 from fs.errors import FsError
 from fs.metadata.sidecars import JOURNAL
 from fs.metadata.usage import FileUse, usage_of
 from fs.policy.rules import Rule
 from fs.types import ROOT_INO, Attr
+from fs.writers.writes import SECOND_NS, Kind, Write, Writer
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
 from mount.node.keeping import Keeping
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
 FSYNCS_AT_ONCE = 64
 MAX_SYNCED = 4096  # files whose new names wait
 NAMING_S = 10.0  # a later rename is a rotation, whose steps should reach the store together
+TOGETHER_NS = 10 * SECOND_NS  # the ranks of a save are no further apart
 
 
 class SyncWaits:
@@ -154,11 +158,37 @@ class SyncWaits:
         return any(
             (series.is_stored or has_other_node)
             and any(
-                series.label or (is_open and series.marked_ns not in first_marks[pattern])
+                series.label
+                or (is_open and series.marked_ns not in first_marks[pattern])
+                or (is_open and self._is_saving_rank(writer, series))
                 for pattern in patterns.intersection(series.patterns)
             )
             and not any(is_in_finished_save(key, series) for key in keys)
             for series in self._keeping.notes.declared.values()
+        )
+
+    def _is_saving_rank(self, number: int, series: DeclaredSeries) -> bool:
+        """Returns whether a process writes __0_0.distcp just now, while another one writes __1_0.distcp."""
+        journal = self._core.own_files.journal
+        since_ns = journal.now_ns() - TOGETHER_NS
+
+        def shards_of(rank: Writer) -> list[tuple[Write, set[str]]]:
+            return [
+                (write, patterns_of(write.key).intersection(series.patterns))
+                for _, write in journal.entries_of(rank.id[1])
+                if write.kind is Kind.FILE and (write.is_open or write.ended_ns > since_ns)
+                if kind_of(write.key, 1 << 40, in_save=True) is WEIGHTS
+                # A correction reads the weights and writes them back. A job trains in between.
+                if all(read.ended_ns < write.began_ns - TOGETHER_NS for read in rank.reads)
+            ]
+
+        own = shards_of(journal.writer(number)) if number in journal else []
+        return any(
+            ours.key != theirs.key and not patterns.isdisjoint(their_patterns)
+            for other in (journal.running() if own else ())
+            if other.id[1] != number
+            for theirs, their_patterns in shards_of(other)
+            for ours, patterns in own
         )
 
     def _marks_at_first_sync(self, writer: int, pattern: str) -> set[int]:

@@ -64,6 +64,71 @@ def test_later_saves_under_fixed_names_do_not_wait():
     run(story, cluster="", has_store=True)
 
 
+async def save_by_ranks(ranks, home, step):
+    files = [
+        await rank.begin(f"{home}/__{number}_0.distcp", bytes([step]) + WEIGHTS)
+        for number, rank in enumerate(ranks)
+    ]
+    for rank, fh in zip(ranks, files, strict=True):
+        await rank.sync(fh)
+        await rank.close(fh)
+    await ranks[0].write_and_sync(f"{home}/.metadata.tmp", pickle.dumps(step))
+    await ranks[0].rename(f"{home}/.metadata.tmp", f"{home}/.metadata")
+
+
+def stored_steps(cluster):
+    objects = cluster.store._objects
+    return {one.data[0] for key, one in objects.items() if key.startswith("run/last/__")}
+
+
+@pytest.mark.parametrize("home", ["run/last", "run/last.tmp"])
+def test_the_first_save_of_restarted_ranks_does_not_wait(home):
+    async def story(cluster):
+        node = await cluster.add()
+        for step in 1, 2, 3:
+            ranks = [Process(node) for _ in range(3)]
+            for number, rank in enumerate(ranks if step > 1 else ()):
+                await rank.read(f"run/last/__{number}_0.distcp")
+            await cluster.sleep(100)
+            before = set(cluster.store._objects)
+            await save_by_ranks(ranks, home, step)
+            if step > 1:
+                assert stored_steps(cluster) == {step - 1}
+                assert not any(
+                    key.startswith("run/") for key in cluster.store._objects.keys() - before
+                )
+            if home != "run/last":
+                if step > 1:
+                    await ranks[0].remove("run/last")
+                await ranks[0].rename(home, "run/last")
+            await cluster.sleep(100)
+            assert stored_steps(cluster) == {step}
+            for rank in ranks:
+                await rank.exit()
+
+    run(story, cluster="", has_store=True)
+
+
+@pytest.mark.parametrize("are_at_once", [False, True])
+def test_corrections_of_several_shards_are_stored(are_at_once):
+    async def story(cluster):
+        node = await cluster.add()
+        await save_by_ranks(ranks := [Process(node) for _ in range(3)], "run/last", 1)
+        for rank in ranks:
+            await rank.exit()
+        await cluster.sleep(100)
+        for number in range(3):
+            editor, key = Process(node), f"run/last/__{number}_0.distcp"
+            if are_at_once:
+                await editor.read(key)
+            else:
+                await cluster.sleep(100)
+            await editor.write_and_sync(key, b"corrected" + WEIGHTS)
+            assert cluster.store._objects[key].data.startswith(b"corrected")
+
+    run(story, cluster="", has_store=True)
+
+
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_copy_gets_cached_attributes_without_a_store(nodes):
     async def story(cluster):
