@@ -79,6 +79,7 @@ class ObjectChanges:
         self._refused_pointer = ""  # why the store does not delete one
         self._blocking: set[str] = set()  # keys that are deleted before new objects appear
         self._deleted: set[str] = set()
+        self._copied: set[str] = set()  # keys whose objects have been copied to their new names
         self._unconfirmed: list[str] = []  # new keys whose objects the store has yet to show
         self._confirm_at_s = 0.0
         self._is_moving = False  # then other objects stay until files have reached their new names
@@ -229,6 +230,7 @@ class ObjectChanges:
             elif (source := self._objects.copy_of(attr)) is not None:
                 await self.spares.copy(key, new, source, check)
                 self.contents.to_copy[attr.ino, attr.version] -= 1
+                self._copied.add(source.key)
             elif key in self.parts.uploads or attr.size > self.transfer.sizes.single_put_bytes:
                 offset = None if key in self.parts.uploads else self.writer.append_offset(key, attr)
                 if offset is None:
@@ -324,6 +326,9 @@ class ObjectChanges:
                 differences.decide(found, _ONLY_COPY)
                 return
             await self.spares.save(now, check)
+        if found.key in self._copied and self.writer.trash.wants(now):
+            # `rm -r final` has followed `mv export final` during this round. The trash takes final/.
+            self.writer.trash.forgo(self.writer.trash.describe(now))
         await self.inheritance.keep_parent(found.key)
         await self.writer.delete(found.key, check)
         self._deleted.add(found.key)
