@@ -194,7 +194,6 @@ class ClusterReplicas:
                 transfer.caller,
                 names.background.start_soon,
                 names.election.knows_files,
-                transfer.multipart_table,
             )
         )
 
