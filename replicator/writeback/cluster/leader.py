@@ -8,7 +8,7 @@ Invariants:
 - Before a round of uploads, the publishing node writes to etcd which objects it will change. Its successor asks the
   object store for their state. All other objects are known from the records that follow each change.
 - Only the publishing node follows the records of all objects. The others follow those of the files that they wrote.
-  The exception to both is the second node of two, which must answer alone if the first one dies.
+  The exception to both is the second node of two, which is left without etcd if the first one dies.
 - Large files do not pass through the publishing node: the nodes that have them upload them
   (replicator.writeback.cluster.delegation). Its successor continues these uploads
   (replicator.writeback.cluster.shared_uploads).

@@ -479,6 +479,22 @@ class RecordCache:
             and mine.ctime_ns > record.ctime_ns
         }
 
+    def _rows_to_restore(
+        self, in_etcd: dict[bytes, Record], after: int, *, is_fork: bool
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Returns the keys and values that may replace those in etcd. `compare` describes the arguments."""
+        query = "SELECT key,value,revision FROM record WHERE as_of>? ORDER BY key"
+        read = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
+        if is_fork:
+            # Either side may be the later one, so the times decide about all that was written after the fork.
+            outdated = _outdated(read, in_etcd, math.inf)
+            outdated |= {key for key, _, revision in read if revision <= after}
+        elif after >= 0:  # another node has restored etcd up to that revision
+            outdated = _outdated(read, in_etcd, after)
+        else:  # this node is the first to restore it
+            outdated = set()
+        return [row[:2] for row in read if row[0] not in outdated or self.has_changed(row[0])]
+
     def compare(
         self,
         in_etcd: dict[bytes, bytes],
@@ -496,14 +512,7 @@ class RecordCache:
         etcd_names = {key: decode(key, in_etcd[key]) for key in in_etcd if key < b"where/"}
         renamed = self._renamed_since(etcd_names, seen) if after < 0 else set()
         self._note_lost_names(etcd_names, {*seen, *renamed})
-        query = "SELECT key,value,revision FROM record WHERE as_of>? ORDER BY key"
-        read = [row for row in self._db.execute(query, (after,)) if row[0].startswith(_KEPT)]
-        outdated = _outdated(read, etcd_names, after) if after >= 0 else set()
-        if is_fork:
-            # Either side may be the later one, so the times decide about all that was written after the fork.
-            outdated = _outdated(read, etcd_names, math.inf)
-            outdated |= {key for key, _, revision in read if revision <= after}
-        rows = [row[:2] for row in read if row[0] not in outdated or self.has_changed(row[0])]
+        rows = self._rows_to_restore(etcd_names, after, is_fork=is_fork)
         names = {key: decode(key, value) for key, value in rows if value and key < b"where/"}
         last_ns = max((record.ctime_ns for record in names.values()), default=0)
         # inodes that were created since etcd came back

@@ -138,16 +138,27 @@ class InodeWriter:
 
     async def _set_attr(self, attr: Attr, *, yields: bool) -> None:
         node = attr.ino
-        before = now = self._index.attr(node)
-        if before is None or now is None:
+        if (before := self._index.attr(node)) is None:
             return
-        is_written = stat.S_ISREG(attr.mode) and attr.version != before.version
-        if is_written and not self._transactions.claimed.is_set():
+        if stat.S_ISREG(attr.mode) and attr.version != before.version:
+            await self._set_version(before, attr, yields=yields)
+        elif self._inodes.is_unpublished(node) or self._is_deleted(node):
+            self._set_only_here(attr)
+        else:
+            if attr.atime_ns != before.atime_ns:
+                with self._index.transaction():  # records have no atime, so it stays on this node
+                    self._index.set_attr(before._replace(atime_ns=attr.atime_ns))
+            await self._update(before, attr, is_written=False, is_unchanged=False)
+
+    async def _set_version(self, before: Attr, attr: Attr, *, yields: bool) -> None:
+        """Handles the new version that a close, an fsync or a truncation has given a file."""
+        node, ino, now = attr.ino, self._inodes.ino(attr.ino), before
+        if not self._transactions.claimed.is_set():
             # an earlier worker may have published these contents
             await self._access.ask(self._transactions.require_claim)
             now = self._index.attr(node) or before
         is_unchanged = not self._edits.is_changed(before, attr)
-        if is_written and is_unchanged and not self._open_files.is_unfinished(node):
+        if is_unchanged and not self._open_files.is_unfinished(node):
             has_stores = await self._edits.has_stores(before)
             if has_stores:
                 attr, is_unchanged = self._edits.touch(attr), False
@@ -156,36 +167,28 @@ class InodeWriter:
             ):
                 # a new version would give the next connection on that node another backing file than the open ones
                 return
-        ino = self._inodes.ino(node)
-        is_sent = now.version == self._inodes.recovered.get(ino) and not self._edits.is_changed(
-            now, attr
-        )
-        is_sent &= not is_preview(self._index, now)
-        if is_sent and (known := self._cache.published(ino)) and known.stands_in_for(now.version):
-            is_sent = False  # the other nodes took that version for lost
-        if is_written and (is_sent or (is_unchanged and self._inodes.node(ino) != node)):
-            # an earlier worker has published this, or others have rewritten the file since
+        is_rewritten_elsewhere = is_unchanged and self._inodes.node(ino) != node
+        if self._was_sent_by_earlier_worker(now, attr) or is_rewritten_elsewhere:
             known = self._cache.published(ino)
             if known is None or known.version < now.version:
                 # fsync waits for copies of the version that it knows
                 await self._access.ask(self._reader.read_inode, ino)
             return
-        is_unfinished = is_written and self._open_files.is_unfinished(node)
+        is_unfinished = self._open_files.is_unfinished(node)
         if yields and attr.size and not self._changes.is_emptied(node):
             is_unfinished = False  # another rank has only sized the file during this close
-        is_unpublished = self._inodes.is_unpublished(node)
-        if is_unpublished and is_written and not is_unfinished and before.nlink:
+        is_new = self._inodes.is_unpublished(node)
+        if is_new and (is_unfinished or not before.nlink):
+            self._set_only_here(attr)
+        elif is_new:
             async with self._edits.publishing(node):
                 await self.publish(attr, yields=yields)
-        elif is_unpublished or self._is_deleted(node):
-            if is_written and not is_unfinished and not is_unpublished:
+        elif self._is_deleted(node):
+            if not is_unfinished:
                 # the next holder of a lost lock may have deleted the file
                 await self._access.ask(self._transactions.require_admission)
                 self._require_unrefused(node, yields=yields)
-            with self._index.transaction():
-                if not is_unpublished:
-                    self._inodes.note_ahead(node)
-                self._index.set_attr(attr)
+            self._set_only_here(attr)
         elif is_unfinished:
             # only the contents wait for the close; a truncation can also clear suid
             truncated = attr._replace(mode=before.mode, uid=before.uid, gid=before.gid)
@@ -195,16 +198,28 @@ class InodeWriter:
                 self._index.set_attr(truncated)
             if attr != truncated:
                 await self._update(truncated, attr, is_written=False, is_unchanged=False)
-        elif is_written:
+        else:
             async with self._edits.publishing(node):
                 await self._update(
                     before, attr, is_written=True, is_unchanged=is_unchanged, yields=yields
                 )
-        else:
-            if attr.atime_ns != now.atime_ns:
-                with self._index.transaction():  # records have no atime, so it stays on this node
-                    self._index.set_attr(now._replace(atime_ns=attr.atime_ns))
-            await self._update(before, attr, is_written=False, is_unchanged=is_unchanged)
+
+    def _was_sent_by_earlier_worker(self, recorded: Attr, attr: Attr) -> bool:
+        ino = self._inodes.ino(attr.ino)
+        if recorded.version != self._inodes.recovered.get(ino):
+            return False
+        if self._edits.is_changed(recorded, attr) or is_preview(self._index, recorded):
+            return False
+        known = self._cache.published(ino)
+        # it is sent again if the other nodes took that version for lost
+        return known is None or not known.stands_in_for(recorded.version)
+
+    def _set_only_here(self, attr: Attr) -> None:
+        """Changes a file that etcd does not have yet, or has deleted."""
+        with self._index.transaction():
+            if not self._inodes.is_unpublished(attr.ino):
+                self._inodes.note_ahead(attr.ino)
+            self._index.set_attr(attr)
 
     def _is_deleted(self, node: int) -> bool:
         """Returns whether an inode has no name left in etcd."""
