@@ -366,7 +366,7 @@ class WrittenFiles:
     async def may_have_hidden_msync(self, ino: int) -> bool:
         """Returns whether the close of a file with passthrough must wait like an fsync.
 
-        Only a new temporary file, or one that was open before, has passthrough together with O_RDWR.
+        Only a new file of safetensors, or one that was open before, has passthrough together with O_RDWR.
         """
         attr, open_files = self._index.attr(ino), self._open_files
         if attr is None or not attr.nlink or ino in open_files.shared_memory:

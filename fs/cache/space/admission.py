@@ -28,6 +28,7 @@ Invariants:
 import contextlib
 import logging
 import os
+import re
 import shutil
 import time
 from collections import Counter
@@ -45,7 +46,6 @@ from fs.cache.space.eviction import Evictor
 from fs.cache.space.shortages import Outcome, Shortages
 from fs.cache.space.spill import Spiller
 from fs.cache.space.steady_sizes import SteadySizes
-from fs.checkpoints.names import is_temporary
 from fs.metadata.paths import ObjectKeys
 from fs.types import BLOCK_BYTES
 
@@ -63,6 +63,8 @@ MOVE_GAP_S = 1.0  # after one move, the next may take this long to begin
 NOTICED_S = 1.0  # a longer wait becomes a warning
 # how long writers wait for the memory of files that were given up; a running read still holds it
 FREEING_S = 5.0
+# the temporary file of its saves, which it opens for reading too, but never maps
+_SAFETENSORS = re.compile(r"\.tmp[0-9A-Za-z]{6}")
 
 
 @dataclass(slots=True)
@@ -207,9 +209,8 @@ class Admission:
         """Returns why the kernel may not write to a file directly, or None if it may. Such writes cannot be delayed."""
         writer = self._writers.get(ino)
         flags, name = self._open_files.writer_flags(ino), writer.path if writer else ""
-        # safetensors saves into a temporary file. O_NOFOLLOW shows Python's, whatever their names.
-        is_temporary_file = flags & os.O_NOFOLLOW or is_temporary(name.rpartition("/")[2])
-        if flags & os.O_RDWR and not (flags & os.O_EXCL and is_temporary_file):
+        is_of_safetensors = flags & os.O_EXCL and _SAFETENSORS.fullmatch(name.rpartition("/")[2])
+        if flags & os.O_RDWR and not is_of_safetensors:
             return "mappable"  # passthrough would hide msync(2)
         if writer is None or writer.uses_passthrough:
             return None

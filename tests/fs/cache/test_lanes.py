@@ -163,18 +163,18 @@ def test_only_a_file_that_may_be_mapped_loses_passthrough(
     with contextlib.ExitStack() as stack:
         for name, mode in (("model.pt", "wb"), (".tmpAb3xYz", "x+b")):  # torch.save, safetensors
             stack.enter_context(open(mount.path / name, mode))
-        stack.enter_context(tempfile.NamedTemporaryFile(dir=mount.path, prefix="model"))
         assert not mount.ask("status")["writers"]["plain"]
+        stack.enter_context(tempfile.NamedTemporaryFile(dir=mount.path, prefix="model"))
         for mode in ("w+b", "x+b", "a+b"):
             stack.enter_context(open(mount.path / mode, mode))
-        assert mount.ask("status")["writers"]["plain"] == {"mappable": 3}
+        assert mount.ask("status")["writers"]["plain"] == {"mappable": 4}
 
 
-@pytest.mark.parametrize("how", ["new", "edited", "open before", "temporary"])
+@pytest.mark.parametrize("how", ["new", "new.tmp", "edited", "open before", "temporary"])
 def test_the_store_has_the_bytes_of_an_msync(make_mount: MakeMount, disk: Disk, how: str) -> None:
     """If passthrough cannot be avoided, the close waits in place of the msync."""
     mount = durable_mount(make_mount, disk, size="256MiB")
-    path = mount.path / (".tmpAb3xYz" if how == "temporary" else "array")
+    path = mount.path / {"temporary": ".tmpAb3xYz", "new.tmp": "array.tmp"}.get(how, "array")
     with contextlib.ExitStack() as stack:
         if how in ("edited", "open before"):
             path.write_bytes(bytes(4))
@@ -189,7 +189,7 @@ def test_the_store_has_the_bytes_of_an_msync(make_mount: MakeMount, disk: Disk, 
             stack.close()
         if how == "temporary":
             path = path.rename(path.with_name("array"))
-        assert (disk.path / "array").read_bytes() == b"data"
+        assert (disk.path / path.name).read_bytes() == b"data"
 
 
 def test_a_save_into_a_temporary_file_does_not_wait(make_mount: MakeMount, disk: Disk) -> None:
