@@ -17,7 +17,7 @@ from fs.safety_times import CLAIM_S
 from fs.storage.boards import board_in_store
 from mount.console.output import say_error
 from mount.run.claiming.claim import had_cluster
-from mount.run.claiming.entry import JobEntry, bare_line, require_no_bare_job_above
+from mount.run.claiming.entry import JobEntry, bare_line, require_no_nested_bare_job
 from mount.run.claiming.presence import StartPresence
 from mount.run.claiming.turns import Action, Phase
 from mount.run.leaving import guard
@@ -77,7 +77,7 @@ def _run_phases(arguments: RunArguments, group: TaskGroup | None, failures: Fail
 
     with contextlib.ExitStack() as stack:
         if settings.store_directory and mount.claim and not (obstacle or mount.takes_over):
-            require_no_bare_job_above(Path(settings.store_directory))
+            require_no_nested_bare_job(mount.claim.store, Path(settings.store_directory))
         presence, entry = StartPresence(directory), None
         stack.callback(presence.close)
         if view.covered is not None and mount.claim is not None:

@@ -22,9 +22,10 @@ from msgspec.structs import replace
 from fs import presence
 from fs.errors import CkptfsError
 from fs.safety_times import BEAT_S, FRESH_S, OVERDUE_S
-from fs.storage.base import HIDDEN
+from fs.storage.base import HIDDEN, ObjectStore, StoreError
 from fs.storage.boards import ERRORS, DirectoryBoard, make_hidden
 from fs.storage.liveness import NEXT_JOB, Life, LifeEvidence, Silence, judge_life
+from fs.storage.nested_stores import find_nested
 from fs.storage.process import Process
 from mount.config.settings import Settings
 from mount.console.output import count_text, say_error, size_text, unicode_text
@@ -301,18 +302,21 @@ class JobEntry:
                 remove_forgotten(self._board)
 
 
-def require_no_bare_job_above(store: Path) -> None:
-    """Raises CkptfsError if a job without a mount uses a directory above a store. It has no claim that would show."""
-    for parent in Path(os.path.realpath(store)).parents:
+def require_no_nested_bare_job(store: ObjectStore, directory: Path) -> None:
+    """Raises CkptfsError if a job without a mount runs above or below a store. It has no claim that would show."""
+    top, below = Path(os.path.realpath(directory)), set[str]()
+    with contextlib.suppress(StoreError):  # the mount explains a broken store
+        below = find_nested(store).prefixes
+    for other in (*top.parents, *(top / prefix for prefix in below)):
         with contextlib.suppress(OSError):
             # any user could plant a note in a directory like /tmp
-            if (parent / HIDDEN).lstat().st_uid not in (0, os.geteuid(), parent.stat().st_uid):
+            if (other / HIDDEN).lstat().st_uid not in (0, os.geteuid(), other.stat().st_uid):
                 continue
-            for start, touched_s in read_starts(DirectoryBoard(parent / HIDDEN)).items():
+            for start, touched_s in read_starts(DirectoryBoard(other / HIDDEN)).items():
                 if start.phase is Phase.BARE and time.time() - touched_s < OVERDUE_S:
                     raise CkptfsError(
-                        f"{store}: a job runs in {parent} without a mount, and would share no locks with this job; "
-                        f"wait for its end, or {_REMEDY}"
+                        f"{directory}: a job runs in {other} without a mount, and would share no locks with this "
+                        f"job; wait for its end, or {_REMEDY}"
                     )
 
 

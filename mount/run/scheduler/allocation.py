@@ -15,11 +15,12 @@ from mount.run.scheduler.step import MAX_NODES, JobStep
 _CPUS = re.compile(r"[0-9]+(?:\(x([0-9]{1,5})\))?")  # "72(x2),36" are three nodes
 _OF_STEP = re.compile(r"SLURM_STEP_\w+")
 _OF_RANK = re.compile(r"(GROUP_|PMI_|PET_NODE_|OMPI_COMM_WORLD_)RANK")
-REMOTE_LAUNCHERS = "srun", "ssh", "pdsh", "aprun"
+REMOTE_LAUNCHERS = "srun", "ssh", "pdsh", "aprun", "docker"
 SCRIPT_BYTES = 64 << 10
-# In a script, ssh mostly fetches data or sends a message.
+# In a script, ssh and docker mostly fetch data or send a message. So they count only if they start a training.
 _LAUNCH = re.compile(
-    r"(?:^|[;&|({]|\b(?:do|then|else|if|until|while|exec|time))[ \t]*(srun|pdsh|aprun)\s",
+    r"(?:^|[;&|({]|\b(?:do|then|else|if|until|while|exec|time))[ \t]*(srun|pdsh|aprun|(?:ssh|docker)"
+    r"(?=\s(?:\\\n|[^;\n])*?\b(?:python[0-9.]*|torchrun|deepspeed|accelerate)\s))\s",
     re.MULTILINE,
 )
 # The file PALS_APINFO begins with its version, and has the number of ranks at this offset (pals_header_t.npes).

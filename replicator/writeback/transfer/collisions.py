@@ -23,12 +23,12 @@ NOT_DELETED = (
     "is not deleted in the store, because another program has changed it; check and delete it there"
 )
 PROTECTED = "is not deleted in the store, because it is protected; ask its owner"
+LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
+# These fail a job.
 SPLIT = (
     "was written outside the mount, and the job has renamed its directory without seeing it, so that save may be "
     "incomplete; check it, and start each rank with `ckptfs run`"
 )
-LEFT_BY_KILL = "has changed since a job was killed, whose version is kept beside it"
-# These fail a job.
 DISPLACED = "lacks changes of another program, which has written it too"
 FORKED = "lacks changes of this job, because another program updates it too"
 INTERLEAVED = (
@@ -47,12 +47,12 @@ class Collision(msgspec.Struct):
 
     @property
     def fails_job(self) -> bool:
-        return self.outcome in (DISPLACED, FORKED, INTERLEAVED)
+        return self.outcome in (SPLIT, DISPLACED, FORKED, INTERLEAVED)
 
     def text(self, *, with_names: bool = True) -> str:
         if not with_names:
             return f"conflict: a file {self.outcome}"
-        if self.fails_job:
+        if self.fails_job and self.outcome != SPLIT:
             whose = "this job's" if self.outcome == FORKED else "its"
             kept = f"; {whose} version is {self.kept}" if self.kept else ""
             return f"conflict: {self.key} {self.outcome}{kept}; {SHARING_REMEDY}"

@@ -90,6 +90,9 @@ def test_batch_script_ignores_the_pals_of_its_submitter():
         ("python prepare.py\nsrun python train.py", True),
         ("until srun -n4 train; do sleep 1; done", True),
         ("cd run && time pdsh -w a,b train", True),
+        ("for host in a b; do ssh $host cd run \\&\\& torchrun train.py & done", True),
+        ("docker run -v $PWD:/out \\\n  image python3 train.py", True),
+        ("docker pull image\npython train.py", False),
         ("# then srun it\necho use srun next time; ssh login date; python train.py", False),
     ],
 )
