@@ -16,6 +16,7 @@ NEARBY_DESCRIPTORS = 16
 _OWN_MOUNT = re.compile(rb"^\d+ \d+ (\d+):(\d+) .* - fuse\.ckptfs ", re.MULTILINE)
 _FUSE_MOUNT = re.compile(rb"^(\d+) \d+ (\d+):(\d+) .* - fuse", re.MULTILINE)
 _DESCRIPTOR = re.compile(rb"flags:\s+(\d+)\nmnt_id:\s+(\d+)(?:\nino:\s+(\d+))?")
+_WRITE_LOCK = re.compile(rb"^lock:.* WRITE ", re.MULTILINE)
 _SHARED_MAPPING = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+)")
 
 
@@ -71,6 +72,19 @@ def _opened_by(pid: int, descriptors: Iterable[str], *, only_writable: bool = Tr
                 link = f"/proc/{pid}/fd/{descriptor}"  # fdinfo has no inode before Linux 5.14
                 inos.add(int(ino) if ino else _status_behind(link).st_ino)
     return inos
+
+
+def has_lock_outside(thread: int) -> bool:
+    """Returns whether a thread has an exclusive lock of flock or fcntl on a file that is on no FUSE mount."""
+    mounts = set()
+    with contextlib.suppress(OSError):
+        for descriptor in os.listdir(top := f"/proc/{thread}/fdinfo"):
+            with contextlib.suppress(FileNotFoundError):
+                text = Path(top, descriptor).read_bytes()
+                if _WRITE_LOCK.search(text) and (fields := _DESCRIPTOR.search(text)):
+                    mounts.add(fields[2])
+        return bool(mounts and mounts - _fuse_mounts(thread).keys())
+    return False
 
 
 def _status_behind(link: str) -> os.stat_result:

@@ -138,6 +138,9 @@ class Syncs(Protocol):
     async def wait(self, ino: int, *, is_move: bool) -> None:
         """Waits for the current version, after an fsync(2) or at the end of a move."""
 
+    async def wait_for_store(self, ino: int) -> None:
+        """Waits until the store has the current version, unless a rule keeps it out."""
+
     async def after_naming(self, attr: Attr) -> None:
         """Waits for the new name of a file that was synced, or of a directory with such files."""
 
@@ -956,6 +959,12 @@ class Vfs:
     async def fsync(self, fh: int) -> None:
         """Completes the current version, and waits until it survives this node."""
         await self._sync(fh & FH_INO_MASK, is_move=False, is_writer=bool(fh & FH_WRITABLE))
+
+    async def write_through(self, ino: int) -> None:
+        """Like an fsync, but waits until programs outside the mount can read the file."""
+        await self._sync(ino, is_move=True)
+        if self._syncs is not None:
+            await self._syncs.wait_for_store(self.index.node_ids.current(ino))
 
     async def fsync_directory(self) -> None:
         if self._syncs is not None:

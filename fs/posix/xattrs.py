@@ -73,6 +73,7 @@ class VirtualXattrs:
         states: FileStates | None,
         persist: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:
+        self.has_store = durable is not None
         self._persist = persist
         self._index = index
         self._open_files = open_files

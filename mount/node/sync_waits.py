@@ -95,6 +95,10 @@ class SyncWaits:
             upload = partial(self._until_durable, ino) if may_upload else None
             await cluster.replicas.sync_order.wait_fsync(ino, upload, core.patience.read_timeout_s)
 
+    async def wait_for_store(self, ino: int) -> None:
+        if self._uploads is not None and self._uploads.schedule.uploads_synced(ino):
+            await self._until_durable(ino)
+
     async def after_naming(self, attr: Attr) -> None:
         paths, since_s = self._core.paths, trio.current_time() - NAMING_S
         files = [attr.ino] if attr.ino in self._synced else []

@@ -1,5 +1,6 @@
 """The files that each release has written for its recording. Changing them invalidates the recordings."""
 
+import contextlib
 import hashlib
 import os
 import shutil
@@ -27,7 +28,8 @@ def fill(top: Path) -> None:
     (top / "hollow").mkdir(0o750)
     (top / "x/secret").chmod(0o600)
     os.chown(top / "x/secret", 1234, 4321)
-    os.setxattr(top / "x/tool", "user.note", b"kept")
+    with contextlib.suppress(OSError):  # after 0.9.0, a mount with a store refuses it
+        os.setxattr(top / "x/tool", "user.note", b"kept")
     os.link(top / "x/tool", top / "hard")
     (top / "run/latest").symlink_to("step_1")
     (top / "cold/dangling").symlink_to("../nowhere")

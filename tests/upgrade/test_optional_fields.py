@@ -4,12 +4,13 @@ import contextlib
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 
+import msgspec
 import pytest
 
 from fs.checkpoints import records
 from fs.metadata.store_identity import UNFINISHED_NOTE
 from fs.types import STAT_BITS
-from replicator.cluster.schema import FORMER
+from replicator.cluster.schema import FORMER, NodeRecord, decode, encode
 from tests.upgrade.files import change, describe, expected, fill, write
 from tests.upgrade.installing import PREVIOUS
 from tests.upgrade.site import read_recording
@@ -75,3 +76,10 @@ def test_a_declared_series_needs_no_label_and_no_mark(fields):
     opened = records.unpack(records.KeeperNotes, records.pack(notes))
     assert opened.recoveries == 3
     assert opened.declared == {"run/step_#": records.DeclaredSeries(*fields)}
+
+
+def test_a_node_without_the_field_recalls_no_directories():
+    fields = msgspec.to_builtins(NodeRecord("a:1", "x", recalls_directories=True, arena=7))
+    del fields["recalls_directories"]
+    opened = decode(NodeRecord, b"node/a", encode(fields))
+    assert (opened.arena, opened.recalls_directories) == (7, False)

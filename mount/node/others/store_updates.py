@@ -6,6 +6,9 @@ The worker sees neither the locks of a single mount, nor whether a file serves a
 - A file that is overwritten or replaced right after a read may be a counter or a list of results.
 - A small file that is open during an update may be its lock. Beside an empty one, the read may be long ago.
 
+A process that holds a lock outside the mount may share it with other programs. They read the store as soon as it is
+free, so that process's update waits for the store in its close or rename, as on NFS.
+
 A version that another program has written during the job is kept if this node replaces it without having read it.
 """
 
@@ -18,10 +21,12 @@ from typing import NamedTuple
 import trio
 
 from fs.checkpoints.kinds import LOG, NOTE_BYTES, POINTER, WEIGHTS, kind_of
+from fs.posix.holdings import has_lock_outside
 from fs.storage.directory.crossed_updates import HEAD_BYTES, TRANSACTION_S
 from fs.storage.directory.updated_files import MAX_FILES, MAX_LOCKS, fingerprint
 from fs.storage.object_metadata import key_bytes
-from fs.types import Attr
+from fs.threads import run_in_thread
+from fs.types import Attr, Op
 from mount.node.commands.job import outcome_of
 from mount.node.coordinator import Coordinator
 from mount.node.core import Core
@@ -56,6 +61,7 @@ class StoreUpdates:
         self._reads: OrderedDict[str, _Read] = OrderedDict()
         self._told: OrderedDict[str, _Announced] = OrderedDict()
         self.databases: deque[str] = deque(maxlen=MAX_DATABASES)  # also if their open has failed
+        self.written_through: set[int] = set()
 
     def is_updated(self, ino: int) -> bool:
         return bool(self._told) and any(
@@ -69,6 +75,29 @@ class StoreUpdates:
     def is_rewritten(self, key: str) -> bool:
         """Returns whether the job overwrites a file with contents that may build on its last read."""
         return self._was_just_read(key) and self._reads[key].is_rewritten
+
+    async def note_writer(self, ino: int, flags: int, op: Op) -> None:
+        core = self._core
+        if len(self.written_through) > MAX_FILES:
+            self.written_through = set(filter(core.open_files.has_writers, self.written_through))
+        if not core.open_files.has_writers(ino):
+            self.written_through.discard(ino)
+        # the upload of an append keeps the lines of both sides
+        keys = [] if flags & os.O_APPEND else core.paths.current_keys(ino)
+        if await self._is_locked_update(keys, op, is_edit=flags & _KIND == os.O_RDWR):
+            self.written_through.add(ino)
+
+    async def _is_locked_update(self, keys: list[str], op: Op, *, is_edit: bool = False) -> bool:
+        """Returns whether a change may build on a file's contents, under a lock outside the mount."""
+        keys = [key for key in keys if is_edit or key in self._reads]
+        if all(kind_of(key) in (WEIGHTS, POINTER) for key in keys):
+            return False
+        thread = self._core.kernel.thread_of(op)
+        if not await run_in_thread(has_lock_outside, thread, abandon_on_cancel=True):
+            return False
+        for key in self._reads.keys() & keys:  # under a lock, the read may be long ago
+            self._reads[key] = self._reads[key]._replace(at_s=trio.current_time())
+        return True
 
     async def before_open(self, ino: int, flags: int) -> None:
         if flags & _KIND == os.O_RDWR:
@@ -126,11 +155,14 @@ class StoreUpdates:
             if flags & _KIND == os.O_RDWR or (is_synced and (has_grown or has_read)):
                 await self._tell(key, is_certain=True)
 
-    async def before_replace(self, parent: int, name: bytes) -> None:
-        if key := self._core.paths.key(parent, name):
-            if self._may_build_on_read(key):
-                await self._tell(key, is_certain=False)
-            await self._tell_if_unread(key, self._core.index.child(parent, name))
+    async def before_replace(self, parent: int, name: bytes, op: Op) -> bool:
+        if not (key := self._core.paths.key(parent, name)):
+            return False
+        is_locked = await self._is_locked_update([key], op)
+        if self._may_build_on_read(key):
+            await self._tell(key, is_certain=False)
+        await self._tell_if_unread(key, self._core.index.child(parent, name))
+        return is_locked
 
     def _size_of(self, ino: int) -> int:
         core = self._core

@@ -21,7 +21,7 @@ CHANGES = {
     "unlink": (lambda top: (top / "file").unlink(), {"dir"}),
     "rmdir": (lambda top: (top / "dir").rmdir(), {"file"}),
     "setxattr": (
-        lambda top: os.setxattr(top / "file", "user.x", b"1", os.XATTR_CREATE),
+        lambda top: os.setxattr(top / "file", "user.ckptfs.persist", b"always", os.XATTR_CREATE),
         {"file", "dir"},
     ),
 }

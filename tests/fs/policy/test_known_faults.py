@@ -4,8 +4,6 @@ import contextlib
 import ctypes
 import mmap
 import os
-import shutil
-import subprocess
 
 import pytest
 
@@ -34,32 +32,19 @@ def outage(mount, disk):
 
 
 def test_syncfs_stores_a_file(mount, disk):
-    """Linux passes neither it nor sync(2) to FUSE without a block device."""
+    """fuse_sync_fs (fs/fuse/inode.c) sends nothing unless `fc->sync_fs` is set, as for virtiofs and fuseblk."""
     with outage(mount, disk), open(mount.path / "a", "wb", 0) as file:
         file.write(b"data")
         ctypes.CDLL(None).syncfs(file.fileno())
         assert (disk.path / "a").exists()
 
 
-def test_cp_stores_a_file_before_rm_runs(mount, disk, tmp_path):
-    (tmp_path / "a").write_bytes(b"data")
-    with outage(mount, disk):
-        subprocess.run(
-            ["sh", "-ec", 'cp "$0" "$1"; rm "$0"', tmp_path / "a", mount.path], check=True
-        )
-        assert (disk.path / "a").exists()
-
-
-def test_python_moves_a_single_symlink(mount, disk, tmp_path):
-    """Its calls are those of a job that links `latest`."""
-    (tmp_path / "best").symlink_to("step_7")
-    with outage(mount, disk):
-        shutil.move(tmp_path / "best", mount.path / "best")
-        assert (disk.path / "best").is_symlink()
-
-
-@pytest.mark.parametrize("name", ["array.tmp", "open before"])
+@pytest.mark.parametrize("name", [".tmpAb3xYz", "open before"])
 def test_msync_waits_with_passthrough(mount, disk, name):
+    """A mapping belongs to the backing file (fs/fuse/passthrough.c), so msync(2) never reaches FUSE.
+
+    All opens of an inode must use passthrough once one does (fs/fuse/iomode.c). The name is that of safetensors.
+    """
     if cause := why_no_passthrough():
         pytest.skip(cause)
     path = mount.path / name
@@ -86,10 +71,3 @@ def test_the_next_mount_has_a_hard_link(mount, disk):
     os.link(mount.path / "a", mount.path / "b")
     mount_again(mount, disk)
     assert (mount.path / "a").samefile(mount.path / "b")
-
-
-def test_the_next_mount_has_an_extended_attribute(mount, disk):
-    (mount.path / "a").write_bytes(b"data")
-    os.setxattr(mount.path / "a", "user.note", b"kept")
-    mount_again(mount, disk)
-    assert "user.note" in os.listxattr(mount.path / "a")

@@ -215,3 +215,12 @@ def test_a_full_arena_uploads_held_checkpoints(make_mount: MakeMount, disk: Disk
         directory = mount.path / f"step_{step}"
         assert (directory / "model.pt").read_bytes() == data, step
         assert (directory / "optimizer.pt").read_bytes() == data, step
+
+
+def test_a_mount_with_a_store_refuses_attributes(make_mount, disk) -> None:
+    """No upload would keep them."""
+    (path := durable_mount(make_mount, disk).path / "a").write_bytes(b"data")
+    with pytest.raises(OSError, match="not supported"):
+        os.setxattr(path, "user.note", b"lost")
+    os.setxattr(path, "user.ckptfs.persist", b"always")
+    assert os.listxattr(path) == ["user.ckptfs.persist"]

@@ -240,6 +240,45 @@ def test_job_below_a_job_without_a_mount_is_refused(site):
     site.start("true", *options, node="b", SLURM_JOB_ID=2).succeeds()
 
 
+@pytest.mark.parametrize(
+    ("first", "second"), [("bare below", "mount"), ("mount below", "bare"), ("mount", "bare below")]
+)
+def test_nested_jobs_never_have_two_views(site, first, second):
+    (below := site.store / "sweep").mkdir()
+
+    def start(how, script, job):
+        top = str(below if "below" in how else site.store)
+        options, nodes = ("--durable", top, "--mountpoint", top), 3 if "bare" in how else 1
+        environment = {"SLURM_JOB_ID": job, "SLURM_JOB_NUM_NODES": nodes}
+        return site.start(f"{TOOLS}{script}", *options, node="ab"[job - 1], **environment)
+
+    (running := start(first, "echo ready; await end", 1)).until_printed("ready")
+    if "bare" in first:
+        wait_until(lambda: [*below.glob(".ckptfs-tier/bare.*")], "the note")
+    refused = start(second, "echo started", 2)
+    assert refused.wait() and "started" not in refused.output
+    assert ("would share no locks" if "bare" in first else "overlaps") in refused.output
+    finish(site, running)
+    start(second, "true", 2).succeeds()
+
+
+@pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, with_etcd])])
+def test_update_under_a_lock_outside_the_mount_waits_for_the_store(site, nodes):
+    """The next holder of the lock reads the store."""
+    bare(site.store, "echo 1 | tee overwritten > replaced")
+    script = f"""[ $SLURMD_NODENAME = {nodes[-1]} ] || exit 0
+        exec 9> "$SHARED/lock"; flock 9
+        n=$(cat overwritten); echo $((n + 1)) > overwritten; echo first; await second
+        n=$(cat replaced); echo $((n + 1)) > new; mv new replaced; echo second; await end"""
+    tasks = srun(site, 1, nodes, script)
+    tasks[-1].until_printed("first")
+    assert (site.store / "overwritten").read_text() == "2\n"
+    site.flag("second")
+    tasks[-1].until_printed("second")
+    assert (site.store / "replaced").read_text() == "2\n"
+    finish(site, *tasks)
+
+
 def test_batch_script_of_several_nodes_gets_no_mount(site):
     task = without_mount(site, 1, "true")
     assert task.succeeds().endswith("only this node uses the directory\non-bare\n")
@@ -248,15 +287,16 @@ def test_batch_script_of_several_nodes_gets_no_mount(site):
 
 
 @pytest.mark.parametrize("nodes", ["a", pytest.param("ab", marks=[long, with_etcd])])
-def test_job_is_told_of_a_rank_outside_the_mount(site, nodes):
+def test_job_fails_for_a_rank_outside_the_mount(site, nodes):
     script = f"""[ $SLURMD_NODENAME = {nodes[-1]} ] || exit 0
         mkdir -p whole tmp/model; echo 0 | tee whole/rank_0.pt > tmp/model/rank_0.pt; mv whole step_1
         echo ready; await end; mv tmp step_2"""
     tasks = srun(site, 1, nodes, script)
     tasks[-1].until_printed("ready")
     bare(site.store, "mkdir -p tmp/model; echo 1 > tmp/model/rank_1.pt")
-    finish(site, *tasks)
-    assert tasks[-1].output.count("conflict: ") == 1
+    site.flag("end")
+    assert [task.wait() for task in tasks][-1] == 6
+    assert "whole/" not in tasks[-1].output
     assert "tmp/model/rank_1.pt was written outside the mount" in tasks[-1].output
 
 
