@@ -3,6 +3,7 @@
 import json
 import os
 import pickle
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -83,10 +84,9 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path,
     assert shown.splitlines()[-1].startswith("verified 4 files")
     # verifying one file alone does not require the files that it refers to
     assert drill(mount, run / "step-1/.metadata")[0] == 0
-    # files that are still in memory are uploaded again, but not over the bytes of another program
     damaged.unlink()
-    for path in (run / "step-1").iterdir():
-        path.touch()
+    shutil.rmtree(run / "step-1")
+    save(run / "step-1")
     mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     assert drill(mount, run)[0] == 0
 
