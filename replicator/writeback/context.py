@@ -83,6 +83,15 @@ class RemoteFiles(Protocol):
         """Returns the node that would upload this version now; "" for this one. *is_here*: it has a copy."""
         ...
 
+    async def begin(
+        self, key: str, attr: Attr, part_bytes: int, *, is_here: bool
+    ) -> tuple[Digests, str] | None:
+        """Lets another node hash a version and begin its upload. Returns the checksums and the ID of the upload.
+
+        "": the caller has to begin it. None: no other node can upload the version. Raises KeyRefused.
+        """
+        ...
+
     async def send_parts(
         self,
         entry: UploadEntry,

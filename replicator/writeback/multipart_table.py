@@ -125,6 +125,14 @@ class MultipartTable:
         rows = self._db.execute("SELECT number,etag FROM part WHERE upload=?", (entry_id,))
         return dict(rows.fetchall())
 
+    def discard(self, entry: UploadEntry) -> bool:
+        """Removes an entry, unless it has changed. Returns whether it was removed."""
+        if self.get(entry.id) != entry:
+            return False
+        with self._index.transaction():
+            self.remove(entry.id)
+        return True
+
     def remove(self, entry_id: int) -> None:
         """Removes the entry of a completed or aborted upload. Call inside a transaction."""
         self._db.execute("DELETE FROM part WHERE upload=?", (entry_id,))

@@ -17,6 +17,7 @@ from mount.node.core import Core
 from mount.node.uploads import Uploads
 from replicator.cluster.etcd import EtcdError
 from replicator.replicas.locations import ReplicaLocations
+from replicator.writeback.cluster.begun_uploads import abort_leftovers
 from replicator.writeback.cluster.directory_import import DirectoryImport
 from replicator.writeback.cluster.leader import report_missing
 
@@ -106,9 +107,13 @@ class ClusterPublishing:
 
     async def lead(self) -> None:
         """Takes part in the election, and publishes whenever this node is elected."""
+        self._background.start_soon(self._abort_leftovers)
         await self._kernel.settle()
         self._background.start_soon(self.leader.follow)
         await self.leader.run()
+
+    async def _abort_leftovers(self) -> None:
+        await abort_leftovers(self.uploads.transfer.store, self.uploads.transfer.multipart_table)
 
     async def stop(self) -> None:
         """Lets another node publish to the object store. Raises EtcdError."""
@@ -117,5 +122,6 @@ class ClusterPublishing:
         has_pending = self.is_publisher() and differences.count() > differences.count_skipped()
         with trio.move_on_after(RESIGN_TIMEOUT_S):  # a request to the store may take longer
             await self.leader.resign()
+            await self._abort_leftovers()
         if len(self._membership.members) <= 1 and (self._is_job or not has_pending):
             await self.uploads.claim.ownership.release()

@@ -194,6 +194,7 @@ class ClusterReplicas:
                 transfer.caller,
                 names.background.start_soon,
                 names.election.knows_files,
+                transfer.multipart_table,
             )
         )
 

@@ -251,7 +251,9 @@ class FileOrder(msgspec.Struct, frozen=True):
     """Asks for all parts of a version in a multipart upload. Without an *upload_id*, it asks only for checksums.
 
     *whole*: the checksum of the file. *may_have_parts*: an earlier order may have uploaded some.
-    *source*: copy the parts from this object.
+    *meta*: begin a multipart upload with these metadata and the checksums. *stores_table*: put the piece table into
+    the store, instead of reporting it. *source*: copy the parts from this object. Release 0.8.0 ignores that, and
+    uploads them if it has the version.
     """
 
     ino: _Ino
@@ -261,6 +263,8 @@ class FileOrder(msgspec.Struct, frozen=True):
     upload_id: str = ""
     part_bytes: Annotated[int, msgspec.Meta(ge=1, le=MAX_PART_BYTES)] = MAX_PART_BYTES
     may_have_parts: bool = False
+    meta: dict[str, str] = {}
+    stores_table: bool = False
     source: CopySource | None = None
     run: tuple[str | None, bool] = (None, False)  # a fs.fair_limiter.Run
 

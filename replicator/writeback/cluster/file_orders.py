@@ -23,7 +23,8 @@ from fs.threads import Signal, run_in_thread
 from replicator.cluster.transport.lateness import LATE_S
 from replicator.cluster.transport.messages import MAX_COMMAND_BYTES, MAX_ORDERS, FileOrder, Poll
 from replicator.cluster.transport.peer_client import CALL_S, PeerClient
-from replicator.writeback.cluster.file_uploader import EXPIRY_S, StartTask
+from replicator.writeback.cluster.begun_uploads import StartTask
+from replicator.writeback.cluster.file_uploader import EXPIRY_S
 from replicator.writeback.cluster.order_messages import OrderReport, Outcome, PollAnswer
 
 POLLS_AT_ONCE = 16

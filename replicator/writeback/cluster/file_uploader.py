@@ -1,7 +1,7 @@
 """Uploads the parts of whole files for the elected node, on a node that has them. Any node copies parts.
 
 Invariants:
-- The elected node begins and completes each multipart upload, so this node makes no file visible.
+- The elected node completes each multipart upload, so this node makes no file visible.
 - Only parts of the ordered contents reach the store (fs.storage.body). So the parts that it lists are not sent again.
 - A poll is answered without waiting for the store. An order ends when no poll has named it for `EXPIRY_S`.
 - While this node is elected, it sends nothing for its predecessor.
@@ -30,7 +30,9 @@ from fs.storage.base import (
     UploadMissing,
 )
 from fs.storage.checksums import Digests
+from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.pace import is_slow_down
+from fs.storage.piece_tables import table_key
 from fs.storage.retry import Backoff, StoreCaller
 from fs.threads import for_each, run_in_thread
 from fs.types import InodeNumber
@@ -47,19 +49,20 @@ from replicator.cluster.transport.messages import (
     RefusalKind,
     Refused,
 )
+from replicator.writeback.cluster.begun_uploads import BegunUploads, StartTask
 from replicator.writeback.cluster.order_messages import (
+    BegunUpload,
     OrderReport,
     Outcome,
     PollAnswer,
 )
+from replicator.writeback.multipart_table import MultipartTable
 from replicator.writeback.transfer.multipart import whole_parts
 
 log = logging.getLogger("ckptfs.upload")
 
 EXPIRY_S, ELECTED_POLL_S = 30.0, 1.0
 HASH_WAIT_S = 0.005  # enough for checksums that are known already, which saves a poll
-
-StartTask = Callable[[Callable[[], Awaitable[None]]], None]
 
 
 class LocalVersions(Protocol):
@@ -83,6 +86,7 @@ class _Job:
     scope: trio.CancelScope
     report: OrderReport = field(default_factory=OrderReport)
     ended: trio.Event = field(default_factory=trio.Event)
+    is_reported: bool = False
 
 
 class FileUploader:
@@ -95,7 +99,9 @@ class FileUploader:
         caller: StoreCaller,
         start_task: StartTask,
         is_elected: Callable[[], bool],
+        table: MultipartTable,
     ) -> None:
+        self._begun = BegunUploads(store, caller, table, start_task)
         self._is_elected = is_elected
         self._versions = versions
         self._store = store
@@ -154,6 +160,7 @@ class FileUploader:
                 reports[order_id] = OrderReport(sent_bytes=job.report.sent_bytes)
             elif job.ended.is_set():
                 room_bytes -= len(msgspec.msgpack.encode(job.report))
+                job.is_reported = True
                 self._end(job)
         return reports
 
@@ -169,6 +176,8 @@ class FileUploader:
                 job.report.outcome, job.report.problem = Outcome.NO_COPY, str(error)
             job.ended.set()
             await trio.sleep_forever()  # until a poll takes the result
+        if (begun := job.report.begun) is not None:
+            self._begun.release(job.order.key, begun.upload_id, is_reported=job.is_reported)
         self._end(job)
 
     async def _outcome_of(self, job: _Job) -> tuple[Outcome, str]:
@@ -187,15 +196,37 @@ class FileUploader:
         if order.source is not None:
             report.etags = await self._copy_parts(order, order.source, report)
             return
+        if order.upload_id:
+            self._begun.hand_over(order.key, order.upload_id)
         hashing = partial(self._versions.checksums, order.ino, order.version)
         digests = await self._retry(hashing, report)
         if order.whole not in (b"", digests.whole) or digests.size > MAX_PARTS * order.part_bytes:
             raise Refused("the file does not match its checksum")
         if order.upload_id:
+            is_stored = await self._store_table(order, digests.pieces)
             report.etags = await self.send_parts(order, digests.size, report)
-            report.piece_table = digests.pieces
-        else:
-            report.checksums = Description(digests.size, digests.block_bytes, digests.blocks)
+            report.piece_table = b"" if is_stored else digests.pieces
+            return
+        if order.meta:
+            upload_id = await self._retry(partial(self._begin, order, digests), report)
+            report.begun = BegunUpload(upload_id, order.meta, order.part_bytes)
+        report.checksums = Description(digests.size, digests.block_bytes, digests.blocks)
+
+    async def _begin(self, order: FileOrder, digests: Digests) -> str:
+        await self._wait_while_elected()
+        meta = order.meta | digests_as_metadata(digests)
+        return await self._begun.begin(order.key, meta, order.part_bytes)
+
+    async def _store_table(self, order: FileOrder, table: bytes) -> bool:
+        """Stores the piece table if the order says so. False: that is left to the elected node."""
+        if not (table and order.stores_table) or order.may_have_parts or self._is_elected():
+            return False
+        put = partial(self._store.put, table_key(order.key), table, {})
+        try:
+            await run_in_thread(put, limiter=self._caller.limiter)
+        except StoreError:
+            return False
+        return True
 
     async def _wait_while_elected(self) -> None:
         while self._is_elected():  # noqa: ASYNC110 (the order expires meanwhile)

@@ -25,10 +25,19 @@ class Outcome(enum.Enum):
     REFUSED = "refused"  # by the store
 
 
+class BegunUpload(msgspec.Struct, frozen=True):
+    """A new multipart upload, with the fields of its order that the order's id does not cover."""
+
+    upload_id: Annotated[str, msgspec.Meta(min_length=1)]
+    meta: dict[str, str]
+    part_bytes: int
+
+
 class OrderReport(msgspec.Struct, omit_defaults=True):
     """The progress of an order. *problem*: why it has failed, or why a request is being retried.
 
-    When it is done, it has the *checksums* of the file, or else the *etags* of all parts and the *piece_table*.
+    When it is done, it has the *checksums* of the file and the upload that it has *begun*. Or else it has the *etags*
+    of all parts, and the *piece_table* unless that is stored.
     """
 
     outcome: Outcome = Outcome.RUNNING
@@ -38,6 +47,7 @@ class OrderReport(msgspec.Struct, omit_defaults=True):
     checksums: Description | None = None
     etags: Annotated[tuple[_Etag, ...], msgspec.Meta(max_length=MAX_PARTS)] = ()
     piece_table: bytes = b""
+    begun: BegunUpload | None = None
 
 
 class PollAnswer(msgspec.Struct):

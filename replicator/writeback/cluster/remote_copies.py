@@ -8,6 +8,7 @@ import contextlib
 import errno
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from typing import cast
 
 import trio
 
@@ -15,8 +16,10 @@ from fs.cache.pins import VersionId
 from fs.errors import FsError
 from fs.fair_limiter import current_run
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ObjectMissing, StoreError, TransferDamaged
+from fs.storage.base import TEMPORARY, ObjectMissing, StoreError, TransferDamaged
 from fs.storage.checksums import Digests, digest
+from fs.storage.object_metadata import metadata_of
+from fs.storage.ownership import OwnedStore
 from fs.threads import for_each, in_parts, in_slices, run_in_thread
 from fs.types import Attr
 from replicator.cluster.etcd import EtcdError
@@ -65,6 +68,8 @@ class RemoteCopies:
         self._site = site
         self._membership = membership
         self._orders = orders
+        self._store = cast("OwnedStore", transfer.store)
+        self._uploads = transfer.multipart_table
 
     def has(self, ino: int) -> bool:
         """Returns whether another live node has the current version of a file."""
@@ -90,6 +95,23 @@ class RemoteCopies:
             yield writer
         yield from [""] if is_here else nodes()
 
+    async def begin(
+        self, key: str, attr: Attr, part_bytes: int, *, is_here: bool
+    ) -> tuple[Digests, str] | None:
+        known, meta = self._known_digests(attr), metadata_of(attr, None)
+        version = self._index.version_id(attr.ino, attr.version)
+        whole = b"" if known is None else known.whole
+        order = FileOrder(
+            *version, whole, key, part_bytes=part_bytes, meta=meta, run=current_run.get()
+        )
+        report = await self._upload(order, attr, lambda sent_bytes: None, is_here=is_here)
+        if report is None or report.checksums is None:
+            return None
+        digests, begun = self._learn(attr, report.checksums), report.begun
+        if begun is None or (begun.meta, begun.part_bytes) != (meta, part_bytes):
+            return known or digests, ""
+        return digests, begun.upload_id
+
     async def send_parts(
         self,
         entry: UploadEntry,
@@ -102,13 +124,15 @@ class RemoteCopies:
         assert entry.upload_id is not None
         upload = entry.whole, entry.key, entry.upload_id, entry.part_bytes, is_resumed
         number = self._index.node_ids.ino(attr.ino)
-        order = FileOrder(number, attr.version, *upload, run=current_run.get())
-        report = await self._delegate(order, attr, on_progress, is_here=is_here)
-        if report is not None and report.outcome is Outcome.DONE:
-            return report.etags, report.piece_table
-        if report is None or is_here:
-            return None  # the store may refuse only the other nodes
-        raise self._caller.postpone(order.key, "uploading", report.problem)
+        order = FileOrder(
+            number,
+            attr.version,
+            *upload,
+            stores_table=self._is_table_free(entry.key),
+            run=current_run.get(),
+        )
+        report = await self._upload(order, attr, on_progress, is_here=is_here)
+        return None if report is None else (report.etags, report.piece_table)
 
     def helpers(self) -> list[str]:
         me, is_failing = self._metadata.me.name, self._peers.is_failing
@@ -131,6 +155,26 @@ class RemoteCopies:
         ).run()
         return report.etags if report is not None and report.outcome is Outcome.DONE else ()
 
+    def _is_table_free(self, key: str) -> bool:
+        """Returns whether no object, no other upload and no other owner of the store needs the piece table of a key."""
+        try:
+            self._store.ownership.require()
+        except StoreError:
+            return False
+        has_object = self._objects.get(key) is not None or self._objects.is_unsure(key)
+        return not (has_object or key.startswith(TEMPORARY)) and len(self._uploads.of_key(key)) == 1
+
+    async def _upload(
+        self, order: FileOrder, attr: Attr, on_progress: Callable[[int], None], *, is_here: bool
+    ) -> OrderReport | None:
+        """Gets an order executed that needs the store. None: only this node is left. Raises KeyRefused."""
+        report = await self._delegate(order, attr, on_progress, is_here=is_here)
+        if report is None or report.outcome is Outcome.DONE:
+            return report
+        if is_here:
+            return None  # the store may refuse only the other nodes
+        raise self._caller.postpone(order.key, "uploading", report.problem)
+
     def _has_late_copy(self, attr: Attr) -> bool:
         """Returns whether a replica has arrived here since the upload began. The next round can send it."""
         now = self._index.attr(attr.ino)
@@ -141,7 +185,7 @@ class RemoteCopies:
     ) -> OrderReport | None:
         def nodes() -> Iterator[str]:
             yield from self._senders(attr, is_here=is_here)
-            if not is_here and self._has_late_copy(attr):
+            if (order.upload_id or order.meta) and not is_here and self._has_late_copy(attr):
                 yield ""
 
         def on_missing(node: str) -> None:
@@ -238,9 +282,7 @@ class RemoteCopies:
     async def digests(self, key: str, attr: Attr) -> Digests:
         if (known := self._known_digests(attr)) is not None:
             return known
-        order = FileOrder(
-            *self._index.version_id(attr.ino, attr.version), key=key, run=current_run.get()
-        )
+        order = FileOrder(*self._index.version_id(attr.ino, attr.version), key=key)
         report = await self._delegate(order, attr, lambda sent_bytes: None, is_here=False)
         if report is None or report.checksums is None:
             raise FsError(errno.EIO, f"no node has version {attr.version}")

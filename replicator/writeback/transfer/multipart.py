@@ -3,7 +3,7 @@
 Invariants:
 - The checksums in the metadata match the uploaded bytes. Each part is hashed while it is sent, and compared. If the
   contents changed meanwhile, this version is lost.
-- In a cluster, another node that has the file hashes it and sends all parts. A replica on this node is used
+- In a cluster, another node that has the file begins the upload and sends all parts. A replica on this node is used
   only if the writer fails.
 - If this node's copy is damaged, another node sends the parts. Without one, the key is postponed.
 - An upload is recorded in the table of unfinished uploads before the store is asked to start it. After a crash, parts
@@ -33,8 +33,9 @@ from fs.storage.base import (
     as_directory,
 )
 from fs.storage.body import FileBody
-from fs.storage.checksums import Digests, hash_file
+from fs.storage.checksums import Digests, hash_file, table_bytes_for
 from fs.storage.object_metadata import metadata_of, parse_metadata
+from fs.storage.piece_tables import table_key
 from fs.storage.retry import Backoff, KeyRefused
 from fs.threads import for_each, in_slices, run_in_thread
 from fs.types import Attr
@@ -236,6 +237,8 @@ class MultipartUpload:
     def _part_bytes(self) -> int:
         transfer = self._transfer
         least_bytes = max(part_bytes_for(transfer, self.size), transfer.sizes.file_part_bytes)
+        if self._earlier_entries(least_bytes):  # release 0.8.0 has begun it
+            return least_bytes
         return grown_part_bytes(transfer, self.size, least_bytes)
 
     def _stop_growing(self) -> None:
@@ -251,13 +254,18 @@ class MultipartUpload:
             return None
         if is_here and transfer.objects.digests(attr.ino, attr.version) is None:
             return None
-        try:
-            digests = await transfer.remote.digests(self.key, attr)
-        except FsError:
+        if self._earlier_entries(part_bytes):
+            try:
+                digests, begun_id = await transfer.remote.digests(self.key, attr), ""
+            except FsError:
+                return None
+        elif begun := await transfer.remote.begin(self.key, attr, part_bytes, is_here=is_here):
+            digests, begun_id = begun
+        else:
             return None
         if digests.size != self.size:
             return None
-        entry, upload_id, is_resumed = await self._begin(digests, part_bytes)
+        entry, upload_id, is_resumed = await self._begin(digests, part_bytes, begun_id)
         if not self._is_shared(upload_id):
             raise UploadMissing("etcd has no record of it")
 
@@ -371,10 +379,12 @@ class MultipartUpload:
             if (entry.ino, entry.version, entry.part_bytes) == wanted and entry.upload_id
         ]
 
-    async def _begin(self, digests: Digests, part_bytes: int) -> tuple[UploadEntry, str, bool]:
+    async def _begin(
+        self, digests: Digests, part_bytes: int, upload_id: str = ""
+    ) -> tuple[UploadEntry, str, bool]:
         """Starts an upload, or continues one from before a crash or an election.
 
-        Returns its entry, its ID, and whether it is continued.
+        *upload_id*: another node has just started it. Returns its entry, its ID, and whether it is continued.
         """
         transfer, attr = self._transfer, self.attr
         for entry in self._earlier_entries(part_bytes):
@@ -382,7 +392,10 @@ class MultipartUpload:
                 self.entry_id = entry.id
                 return entry, entry.upload_id, True
         fields = self.key, attr.ino, attr.version, digests.whole, part_bytes, None, 0
-        upload_id = await self._start(digests, part_bytes)
+        if upload_id:
+            self.entry_id = transfer.multipart_table.begin(*fields, upload_id).id
+        else:
+            upload_id = await self._start(digests, part_bytes)
         transfer.fault("upload:named")
         entry = UploadEntry(self.entry_id, *fields, upload_id)
         if transfer.commits is not None:
@@ -476,9 +489,22 @@ class AbandonedUploads:
             await self._ask(entry.key, "aborting the upload of", abort)
             self.aborted += 1
             log.info("aborted an unused upload of %s (version %d)", entry.key, entry.version)
+        await self._delete_early_table(entry)
         transfer.fault("janitor:aborted")
         with transfer.index.transaction():
             transfer.multipart_table.remove(entry.id)
+
+    async def _delete_early_table(self, entry: UploadEntry) -> None:
+        """Deletes the piece table that another node may have stored for an aborted upload."""
+        transfer, key = self._transfer, entry.key
+        if transfer.remote is None or not entry.whole or transfer.objects.is_unsure(key):
+            return
+        stored = transfer.objects.get(key)
+        is_needed = stored is not None and table_bytes_for(stored.size) > 0
+        if not is_needed and transfer.multipart_table.of_key(key) == [entry]:
+            delete = functools.partial(transfer.store.delete, table_key(key))
+            with contextlib.suppress(StoreRefused):
+                await self._ask(key, "deleting the piece table of", delete)
 
     async def _find_orphans(self, entry: UploadEntry) -> list[str] | None:
         """Returns the ID, if any, of an upload whose ID was never received.

@@ -2,6 +2,7 @@
 
 Invariants:
 - A table changes after its object, while the key is still marked as unsure. After a crash, settling the key repeats it.
+- The node that sends a file to a free key stores its table beforehand. The table is deleted if that upload is aborted.
 - A table only makes short reads cheaper. If the store refuses it, the object still counts as uploaded.
 """
 

@@ -1,10 +1,12 @@
 """The files of simulated nodes, and their links to the store: both only account for the bytes."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import trio
 
 from fs.storage.checksums import MIN_BLOCK_BYTES, Digests, block_bytes_for, digest, table_bytes_for
+from fs.storage.object_metadata import digests_as_metadata
 from fs.storage.retry import StoreCaller
 from replicator.cluster.transport.messages import FileOrder
 from replicator.writeback.cluster.file_uploader import FileUploader
@@ -12,6 +14,7 @@ from replicator.writeback.cluster.order_messages import OrderReport
 from tests.benchmarks.thousand_nodes.store import ETAG
 
 LINK_BYTES_S = 10**9
+_NO_UPLOADS = SimpleNamespace(of_key=lambda key: [])
 
 
 def digests_of(size: int, ino: int) -> Digests:
@@ -29,7 +32,7 @@ class CountingUploader(FileUploader):
 
     def __init__(self, cluster, start_task) -> None:
         caller = StoreCaller(trio.CapacityLimiter(1))
-        super().__init__(self, None, caller, start_task, lambda: False)
+        super().__init__(self, None, caller, start_task, lambda: False, _NO_UPLOADS)
         self._cluster = cluster
         self._idle_s = 0.0  # when the link has sent all that it was given
 
@@ -50,3 +53,12 @@ class CountingUploader(FileUploader):
         if not (order.may_have_parts and self._cluster.store.uploads[order.upload_id].parts):
             await self._send(order.upload_id, parts, size)
         return (ETAG,) * parts
+
+    async def _begin(self, order: FileOrder, digests: Digests) -> str:
+        meta = order.meta | digests_as_metadata(digests)
+        return self._cluster.store.begin(
+            {f"x-amz-meta-{name}": text for name, text in meta.items()}
+        )
+
+    async def _store_table(self, order: FileOrder, table: bytes) -> bool:
+        return order.stores_table and not order.may_have_parts

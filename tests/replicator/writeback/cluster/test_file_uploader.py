@@ -27,7 +27,7 @@ def ends_of_files(count: int, slow_s: dict[tuple[int, int], float]) -> list[floa
         return str(number)
 
     versions = SimpleNamespace(upload_part=upload_part)
-    uploader = FileUploader(versions, None, caller, None, lambda: False)
+    uploader = FileUploader(versions, None, caller, None, lambda: False, None)
 
     async def send(ino: int) -> None:
         await trio.sleep(ino / 1000)
@@ -68,7 +68,7 @@ def test_slow_down_backs_off_only_while_no_part_passes(do_others_pass, monkeypat
         return "etag"
 
     versions = SimpleNamespace(upload_part=upload_part)
-    uploader = FileUploader(versions, None, caller, None, lambda: False)
+    uploader = FileUploader(versions, None, caller, None, lambda: False, None)
     order = FileOrder(1, 1, key="k", upload_id="u", part_bytes=1)
     clock = trio.testing.MockClock(autojump_threshold=0)
     trio.run(uploader.send_parts, order, 500, OrderReport(), clock=clock)

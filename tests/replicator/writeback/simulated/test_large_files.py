@@ -13,6 +13,7 @@ from tests.replicator.writeback.simulated.test_uploads import (
     DATA,
     PART_BYTES,
     PARTS,
+    TRANSFERS,
     Site,
     play,
 )
@@ -100,6 +101,21 @@ def test_parts_shrink_again_if_the_store_refuses_large_ones(writer):
 def test_only_the_default_size_grows():
     assert transfer_sizes(16 << 20, is_directory=False).grown_part_bytes > 16 << 20
     assert not transfer_sizes(8 << 20, is_directory=False).grown_part_bytes
+
+
+def test_an_upload_of_an_earlier_release_keeps_its_parts():
+    async def story(site):
+        a, b, _ = nodes = await site.add("abc")
+        use_sizes([a], 0)
+        use_sizes(nodes[1:], PART_BYTES)
+        await b.write("model", DATA[: 100 << 10])
+        await site.until_parts(50)
+        a.power_off()
+        await until_stored(site.cluster, {"model": DATA[: 100 << 10]})
+        assert site.done["start"].total() == 1
+        assert site.parts.total() <= 100 + 2 * TRANSFERS
+
+    play(story)
 
 
 # copies

@@ -10,11 +10,13 @@ import trio
 
 from fs.storage.base import StoreError, StoreRefused
 from fs.storage.object_metadata import parse_metadata
-from fs.storage.piece_tables import read_table
+from fs.storage.piece_tables import read_table, table_key
 from fs.storage.s3.error_codes import S3Error, explain
 from mount.node.reports.status import upload_status
 from replicator.cluster.schema import UPLOADS
+from replicator.writeback.cluster.begun_uploads import UNUSED_S, BegunUploads
 from replicator.writeback.context import TransferSizes
+from replicator.writeback.transfer.proof import head_or_none
 from tests.support.nodes.durable_node import contents
 from tests.support.nodes.store_faults import FaultPlan
 from tests.support.virtual import processes
@@ -35,6 +37,7 @@ class Site:
         self.cluster, self.store = cluster, cluster.store
         self.done = collections.defaultdict(collections.Counter)
         self.asked = collections.defaultdict(set)  # the same, also without success
+        self.requests = collections.defaultdict(list)  # by node and key
         self.errors = {}  # by node: the answer to its parts
         self.store.plan = FaultPlan(self._on_request)
         self.store.limits = self.store.limits._replace(min_part_bytes=1)
@@ -44,6 +47,7 @@ class Site:
         self.asked[call.operation].add(node)
         if when == "after":
             self.done[call.operation][node] += 1
+            self.requests[node, call.key].append(call.operation)
         elif call.operation == "put_part" and node in self.errors:
             raise self.errors[node]
         elif call.operation == "put_part":
@@ -369,13 +373,15 @@ def has_table(site, key):
     return bool(read_table(site.store, key, digests))
 
 
-def test_a_file_of_another_node_gets_its_piece_table(with_tables):
+def test_the_elected_node_only_completes_a_new_file(with_tables):
     async def story(site):
         _, b = await site.add("ab")
         await b.write("model", DATA)
         await site.until_stored("model")
         await site.until_tidy()
-        assert site.parts == {"b": PARTS} and has_table(site, "model")
+        assert site.requests["a", "model"] == ["complete", "head"]
+        assert not site.requests["a", table_key("model")] and has_table(site, "model")
+        assert not b.parts.uploads.transfer.multipart_table.count()
 
         await b.write("model", DATA[::-1])
         await site.until_parts(PARTS + 2)
@@ -386,10 +392,24 @@ def test_a_file_of_another_node_gets_its_piece_table(with_tables):
     play(story, replicas=0)
 
 
-@pytest.mark.parametrize("fault", ["lost answer", "sender restarts"])
+def test_an_aborted_upload_leaves_no_piece_table(with_tables):
+    async def story(site):
+        a, b = await site.add("ab")
+        await b.write("model", DATA)
+        await site.until_parts(1)
+        assert head_or_none(site.store, table_key("model"))
+        a.power_off()
+        await b.remove("model")
+        await site.until_tidy()
+        assert not head_or_none(site.store, table_key("model"))
+
+    play(story, replicas=0)
+
+
+@pytest.mark.parametrize("fault", ["lost answer", "elected node dies", "sender restarts"])
 def test_an_upload_that_is_never_recorded_is_aborted(fault):
     async def story(site):
-        _, b = await site.add("ab")
+        a, b = await site.add("ab")
         foreign = site.store.start("model", {}, PART_BYTES)
         start, begun = site.store.start, []
 
@@ -404,16 +424,37 @@ def test_an_upload_that_is_never_recorded_is_aborted(fault):
         site.store.start = start_with_fault
         await b.write("model", DATA)
         await site.cluster.until(lambda: begun)
-        if fault == "sender restarts":
+        if fault == "elected node dies":
+            a.power_off()
+        elif fault == "sender restarts":
             b.kill()
             await b.worker.ended.wait()
             await b.mount()
         await site.until_stored("model")
-        await site.cluster.sleep(60)
+        await site.cluster.sleep(2 * UNUSED_S)
         assert [upload.upload_id for upload in site.store.uploads()] == [foreign]
         assert site.parts.total() == PARTS
 
     play(story, replicas=0)
+
+
+@pytest.mark.parametrize("end", ["restart", "leave"])
+def test_a_sender_aborts_its_unused_upload_without_a_poll(end):
+    async def story(site):
+        _, b = await site.add("ab")
+        transfer = b.parts.uploads.transfer
+        begun = BegunUploads(site.store, transfer.caller, transfer.multipart_table, None)
+        await b._call(lambda: begun.begin("model", {}, PART_BYTES))
+        assert site.store.uploads()
+        if end == "leave":
+            await b._call(b.parts.leave)
+        b.kill()
+        if end == "restart":
+            await b.worker.ended.wait()
+            await b.mount()
+        await site.until_tidy()
+
+    play(story)
 
 
 def test_a_node_keeps_the_upload_that_another_one_continues():
@@ -430,7 +471,7 @@ def test_a_node_keeps_the_upload_that_another_one_continues():
         records.record = record_and_cut
         await b.write("model", DATA * 4)
         await site.cluster.until(lambda: "model" in contents(site.store))
-        assert site.done["start"] == {"a": 1} and site.parts == {"c": 4 * PARTS}
+        assert site.done["start"] == {"b": 1} and site.parts == {"c": 4 * PARTS}
 
     play(story)
 
