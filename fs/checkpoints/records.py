@@ -195,7 +195,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     *outlived_ns*: no death would undo the saves that are not newer. It stands in for the time of a death that nobody
     has seen. *reversals*: the recoveries since the last save, the oldest first. *companions*: see
     replicator.saves.evidence.companions; by the `saved_ns` of their checkpoint. *parts*, *whole_ns*: see
-    replicator.saves.evidence.parts.
+    replicator.saves.evidence.parts. *milestones*: a rule like `every 10th` retains them, and the store lacks them.
     """
 
     name: str
@@ -212,6 +212,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     companions: dict[int, tuple[SavedFile, ...]] = {}
     parts: tuple[str, ...] = ()
     whole_ns: int = 0
+    milestones: tuple[WholeSave, ...] = ()
 
     def checkpoints(self) -> list[WholeSave]:
         """Returns the checkpoints whose files must not be freed."""

@@ -78,9 +78,9 @@ For each file, the first rule whose `path` matches applies. `ckptfs policy PATH`
 """
 
 _CLUSTER_RULES = """
-`retain` keeps and counts only checkpoints that have reached the store. One that the job deletes before its upload,
-or that `persist` skips, does not count. So `retain = "every 10th"` keeps each tenth *uploaded* checkpoint, whatever
-its number. To keep exact steps, let the job run `ckptfs wait` before it deletes a checkpoint.
+`retain = "every 10th"` counts the saves of a series, whatever their step numbers. Each tenth one is uploaded, even if
+`persist` would skip it or the job deletes it first; until then it stays in RAM. The other values keep and count only
+checkpoints that have reached the store.
 
 ## Rules in a cluster
 

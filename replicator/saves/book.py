@@ -264,6 +264,10 @@ class KeptSeries:
         """A review has chosen the checkpoints that the replicas and the store keep, and copy next."""
         self.record = replace(self.record, ram=ram, store=store, pause_ns=self.history.pause_ns)
 
+    def note_milestones(self, milestones: Iterable[WholeSave]) -> None:
+        """A review has found the checkpoints that a rule retains, and that the store has yet to get."""
+        self.record = replace(self.record, milestones=tuple(milestones))
+
     def note_companions(self, companions: CompanionFiles) -> None:
         """A review has found the files that were saved with its checkpoints."""
         if companions != self.record.companions:
@@ -419,7 +423,7 @@ class KeptSeries:
     def note_use(self, *, is_released: bool, is_removed: bool) -> None:
         """A review has seen whether a job still needs it. A removal or a release ends its checkpoints."""
         if is_removed or (is_released and not self.is_released):
-            self.record = replace(self.record, ram=TierRecord(), store=TierRecord())
+            self.record = replace(self.record, ram=TierRecord(), store=TierRecord(), milestones=())
             self.history.adopt([], 0)
             self.stored = None  # also a record without checkpoints must be deleted
         self.is_released = is_released
@@ -903,5 +907,6 @@ class SeriesBook:
                 or series.lock.locked()
                 or series.is_recording
                 or series.record.store.target
+                or series.record.milestones
             )
         )

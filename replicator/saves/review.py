@@ -1,12 +1,14 @@
 """Brings one series up to date: judges its saves, chooses its targets, records them, and holds their files.
 
 Invariants:
-- One rule frees a version: it is not part of a safe checkpoint or a target. RAM holds no version that the store has.
+- One rule frees a version: it is not part of a safe checkpoint, a target or a milestone.
+- RAM holds no version that the store has.
 - A record is saved before anything that only its predecessor needed is freed.
 - A series without files or writers is released after PATIENCE_NS, or when a user waits for it.
 """
 
 import itertools
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -102,6 +104,7 @@ class Reviewer:
         await self._release_if_unused(series)
         await self._choose_targets(series)
         if self._store is not None:
+            await self._keep_milestones(series, self._store)
             await let_go(series, self._book, self._names, self._store)
         tier = series.record.ram if self._site.has_replicas else series.record.store
         await self._companions.update(series, list(filter(None, (tier.safe, tier.target))))
@@ -393,6 +396,16 @@ class Reviewer:
             stored = series.record.store
         series.note_targets(ram, stored)
 
+    async def _keep_milestones(self, series: KeptSeries, store: StoreSide) -> None:
+        saves = {save.label: save for save in series.record.milestones}
+        for save in filter(store.is_milestone, reversed(series.history.candidates())):
+            saves[save.label] = await store.select(replace(save, pointers=()))
+        # A user who goes back to an earlier save does not want the later ones.
+        newest_ns = max((one.saved_ns for one in series.history.current.values()), default=math.inf)
+        wanted = [save for save in saves.values() if save.saved_ns <= newest_ns]
+        lacking = [save for save in wanted if not await store.is_uploaded(save)]
+        series.note_milestones([save for save in lacking if await self._can_upload(store, save)])
+
     async def _carried_along(
         self, store: StoreSide, candidates: list[WholeSave], safe: WholeSave | None
     ) -> WholeSave | None:
@@ -461,7 +474,7 @@ class Reviewer:
         record, before = series.record, series.kept
         files: dict[VersionId, SavedFile] = {}
         kept: set[VersionId] = set()
-        for checkpoint in record.checkpoints():
+        for checkpoint in (*record.checkpoints(), *record.milestones):
             async for batch in in_batches(checkpoint.files):
                 files |= {each.id: each for each in batch}
             kept |= {each.id for each in checkpoint.directories}

@@ -201,6 +201,9 @@ class StoreSide(Protocol):
     async def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
         """Returns whether the rules upload a checkpoint now."""
 
+    def is_milestone(self, checkpoint: WholeSave) -> bool:
+        """Returns whether the store must get a checkpoint even if the job deletes it."""
+
     async def can_upload(self, checkpoint: WholeSave) -> bool: ...
 
     async def is_uploaded(self, checkpoint: WholeSave) -> bool: ...

@@ -83,3 +83,8 @@ def test_a_node_without_the_field_recalls_no_directories():
     del fields["recalls_directories"]
     opened = decode(NodeRecord, b"node/a", encode(fields))
     assert (opened.arena, opened.recalls_directories) == (7, False)
+
+
+def test_a_series_needs_no_milestones():
+    stored = records.pack({"name": "run/step_#", "is_fixed": False, "homes": ["run/"]})
+    assert records.unpack(records.SeriesRecord, stored).milestones == ()

@@ -2,8 +2,8 @@
 
 Invariants:
 - A *source* is the files of one user in one top-level directory. Only sources with a large part of the backlog wait.
-- A source that shows any sign of saving never waits, and the others only if there is such a source. Nor do logs,
-  pointers and temporary names wait.
+- No file waits in or beside a directory with any sign of saving, and the others only if there is such a directory.
+  Nor do logs, pointers and temporary names wait.
 - A wait forces a cut, unless that would delete or replace stored weights.
 - A file waits before its first byte, and only while uploads advance. So this causes no ENOSPC.
 - A source that waits makes room with its own uploaded files, and leaves the cached checkpoints of others alone.
@@ -21,6 +21,8 @@ from fs.cache.space.eviction import LOOKUP_FILES, NOT_DURABLE, RESCAN_S, Evictor
 from fs.checkpoints.kinds import LOG, POINTER, Suffix, kind_of
 from fs.checkpoints.names import has_temporary, is_staged
 from fs.metadata.database import Index
+from fs.metadata.paths import directory_of
+from fs.storage.nested_stores import prefixes_above
 
 FULL_SHARE, RESUME_SHARE = 0.5, 0.4  # of the arena
 STALL_S = 10.0
@@ -56,13 +58,17 @@ class BulkWrites:
         # A data set writes each name once. A job with fixed names overwrites them, or deletes them first.
         is_repeated = attr.version or self._recent_keys.get(key, ino) != ino
         if is_repeated or Suffix.WRITTEN_WHOLE.fits(key) or self._owner.may_be_of_save(key):
-            self._savers[source] = None
-            self._savers.move_to_end(source)
+            run = attr.uid, directory_of(directory_of(key)) or source[1]  # of run/step_1/model.pt
+            self._savers[run] = None
+            self._savers.move_to_end(run)
         self._recent_keys[key] = ino
         for recent in (self._savers, self._recent_keys):
             if len(recent) > MAX_REMEMBERED:
                 recent.popitem(last=False)
-        return None if source in self._savers or has_temporary(key) or is_staged(key) else source
+        is_in_run = any(
+            (attr.uid, one) in self._savers for one in (source[1], *prefixes_above(key))
+        )
+        return None if is_in_run or has_temporary(key) or is_staged(key) else source
 
     def note_closed(self, source: Source, ino: int, size_bytes: int) -> None:
         files = self._files[source]

@@ -37,6 +37,7 @@ from replicator.writeback.planning.retained_folders import folder_of
 from replicator.writeback.planning.retention import Retention
 
 PAGE_ENTRIES = 200
+BACKLOG_NS = 3 * 10**9
 TOP = ""
 _STEPWISE = FileUse.STEPWISE | FileUse.OUTPUT
 RECORDED = 0  # the number of a difference that comes from the record of a checkpoint
@@ -400,6 +401,8 @@ class Differences:
         differs = False
         if ino in self._noted:
             self._noted.remove(ino)
+            for key in () if self.is_one_unit else keys:
+                self._pass_data_set(key)
             self._report(ino, attr, keys, stored)
         for key in {*keys, *stored, *self._keys_of.get(ino, ())}:
             now = attr if key in keys else self._find(key)
@@ -562,6 +565,38 @@ class Differences:
                 return
             if self.is_pending(path + "/"):
                 return
+
+    def _pass_data_set(self, key: str) -> None:
+        """Makes alice/run a unit of its own if a save there would wait for a copy into alice/data."""
+        unit, group = self.unit_of(key), self._grouping.place(key)[1]
+        changes = self.units.get(unit, {})
+        if not (unit and changes and (group or Suffix.WRITTEN_WHOLE.fits(key))) or is_aside(key):
+            return
+        files = (one for one in itertools.islice(changes.values(), PAGE_ENTRIES) if one.size)
+        copied = max(files, key=lambda one: one.size, default=None)
+        if copied is None or not self._is_of_data_set(copied):
+            return
+        # the highest directory of the save that has none of the data set
+        above = paths_above(group.directory if group else key.rpartition("/")[0])
+        paths = [path for path in above if "/" in path and not copied.key.startswith(path + "/")]
+        if not paths or self.count(paths[-1]) > PAGE_ENTRIES:
+            return
+        own = [one for one in changes.values() if one.key.startswith(paths[-1] + "/")]
+        if not any(one.size and one.is_data for one in own):  # else a round may have half a save
+            self.apart.add(paths[-1])
+            for one in own:
+                self._remove(one.key)
+                self._queue.update(dict.fromkeys(_inodes(one)))
+
+    def _is_of_data_set(self, found: Difference) -> bool:
+        """Returns whether a file has long waited for its upload, and nothing suggests that it is part of a save."""
+        if found.new is None or found.old or found.is_of_save or found.key in self.decisions:
+            return False
+        writers = self.book.writers
+        write = writers.last_write(self._index.node_ids.ino(found.new.attr.ino))
+        writer = writers.get(write.writer) if write else None
+        is_of_job = writer is not None and bool(writer.launchers or writer.loaded)
+        return not (is_of_job or found.is_output) and time.time_ns() > found.since_ns + BACKLOG_NS
 
     def units_below(self, path: str) -> set[str]:
         """Returns the units that can have keys at or below a path."""

@@ -33,7 +33,7 @@ _NOT_READ = "the retention rules in the store are not read yet"
 
 
 class _Count(msgspec.Struct):
-    """The number of stored *saves* of a series so far. *numbers*: the positions of those that it may still have."""
+    """The number of *saves* of a series so far. *numbers*: the positions of those that the store may have or get."""
 
     saves: int = 0
     numbers: dict[str, int] = {}
@@ -48,6 +48,7 @@ class Promises:
         self._generation: int | None = None
         self._problem = _NOT_READ
         self._counts: dict[str, _Count] | None = None
+        self._early: dict[str, dict[str, None]] = {}  # by series: saves before the counts were read
         self._changes = self._written = 0  # of the counts
 
     @property
@@ -65,15 +66,19 @@ class Promises:
         rules = (policy.rule_for(found.key) for policy, ns in self._past if found.at_ns <= ns)
         return [rule for rule in rules if rule.retain.mode is not RetainMode.MIRROR]
 
-    def is_milestone(self, series: str, name: str, stored: list[str], nth: int) -> bool:
+    def is_milestone(
+        self, series: str, name: str, list_stored: Callable[[], list[str]], nth: int
+    ) -> bool:
         """Returns whether a checkpoint is an *nth* one of its series. False until the counts have been read.
 
-        *stored*: the names of the series' checkpoints that the store is known to have, from the oldest.
+        *list_stored* returns the series' checkpoints in the store, from the oldest. They may be older than the rule.
         """
         if self._counts is None:
+            self._early.setdefault(series, {})[name] = None
             return False
         count = self._counts.get(series, _Count())
         if name not in count.numbers:
+            stored = dict.fromkeys([*list_stored(), *self._early.pop(series, ()), name])
             new = [one for one in stored if one not in count.numbers]
             numbers = {
                 one: number

@@ -144,7 +144,9 @@ class Retention:
 
     def _is_superseded(self, found: StoredObject, group: Group) -> bool:
         """Returns whether a new mount would show a later checkpoint beside a deleted one."""
-        if self.deleted.is_rotated(found, group, in_store=True):
+        # A slow store gets a milestone before its successor, like the last safe checkpoint.
+        is_nth = bool(self._grouping.policy.rule_for(found.key).retain.nth)
+        if self.deleted.is_rotated(found, group, in_store=not is_nth):
             return True
         # The job deletes its only checkpoint before it saves the next. The keeper has that one meanwhile.
         series = self._book.named(group.series)
@@ -341,13 +343,7 @@ class Retention:
         if retain.mode is RetainMode.DURATION:
             return time.time_ns() < own.at_ns + retain.for_ns
         if retain.mode is RetainMode.NTH:
-            saves = sorted(
-                (min(one.saved_ns for one in by_owner.values()), name)
-                for name, by_owner in stored.items()
-                if any(one.series == own.series for one in by_owner.values())
-            )
-            names = [name for _, name in saves]
-            return self.promises.is_milestone(own.series, group.name, names, retain.nth)
+            return self._is_nth(group, retain.nth)
         newer = (
             name
             for name, by_owner in stored.items()
@@ -357,6 +353,23 @@ class Retention:
             and not self._changes.savers(name)
         )
         return retain.mode is RetainMode.ALL or sum(1 for _ in newer) < retain.newest
+
+    def is_milestone(self, key: str) -> bool:
+        """Counts the save of a key, unless it was counted. Returns whether a rule like `every 10th` retains it."""
+        rule, group = self._grouping.place(key)
+        return bool(group and rule.retain.nth and self._is_nth(group, rule.retain.nth))
+
+    def _is_nth(self, group: Group, nth: int) -> bool:
+        def stored_names() -> list[str]:
+            saved_ns = {
+                name: one.saved_ns
+                for name, by_owner in self._stored(group).items()
+                for one in by_owner.values()
+                if one.series == group.series
+            }
+            return sorted(saved_ns, key=saved_ns.__getitem__)
+
+        return self.promises.is_milestone(group.series, group.name, stored_names, nth)
 
     def _stored(self, group: Group) -> _StoredCheckpoints:
         """Returns the checkpoints that the object store has in the same directory."""

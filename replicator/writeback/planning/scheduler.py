@@ -4,7 +4,8 @@ Invariants:
 - A checkpoint is uploaded as a whole or not at all, the newest one first. A delta goes with its chain
   (fs.checkpoints.succession).
 - The next checkpoint waits for the keeper's target (replicator.saves), also if the job has deleted that.
-- Files that a user asks for are uploaded whatever the rules say. So is the last save of a job, except under `never`.
+- Files that a user asks for are uploaded whatever the rules say. So are milestones and the last save of a job,
+  except under `never`.
 """
 
 import stat
@@ -113,8 +114,9 @@ class Schedule:
         if not series.groups or series.groups[-1].name != group.name:
             series.record_save(numbered, group.name, now_ns)
             self._series.save(group.series)
-        if found is not None and (found.forced or self._has_stored_copy(found)):
-            self.choose(key, now_ns)  # a part of it is uploaded in any case
+        is_milestone = self.differences.retention.is_milestone(key)
+        if is_milestone or (found and (found.forced or self._has_stored_copy(found))):
+            self.choose(key, now_ns)  # it is uploaded in any case, at least in part
 
     def _has_stored_copy(self, found: Difference) -> bool:
         """Returns whether the object store has the contents under another key."""

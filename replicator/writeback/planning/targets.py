@@ -3,6 +3,7 @@
 Invariants:
 - A target is uploaded as it was saved, whatever has happened to its names since, unless a cut has passed it: the job
   had saved again, and then deleted it. After `mv last prev; mv tmp last`, it is uploaded only as prev/.
+- A milestone is a further target, which no cut passes.
 - No object is replaced by an older version of a target.
 - A deleted target is uploaded with its directories, and never to a place where more users could read it.
 """
@@ -83,6 +84,10 @@ class StoreTargets:
         return replace(
             checkpoint, files=files, pointers=tuple(filter(is_wanted, checkpoint.pointers))
         )
+
+    def is_milestone(self, checkpoint: WholeSave) -> bool:
+        is_milestone = self._differences.retention.is_milestone
+        return any(is_milestone(file.key) for file in checkpoint.files[:1])
 
     async def is_due(self, checkpoint: WholeSave, safe: WholeSave | None) -> bool:
         now_ns = self._transfer.now_ns()
@@ -177,8 +182,10 @@ class StoreTargets:
 
     def _targets(self) -> list[WholeSave]:
         # After the recovery of another series, a target may be the very save that was undone.
-        current = (one for one in self._schedule.book.series.values() if not one.foreign_plans)
-        return list(filter(None, (series.record.store.target for series in current)))
+        records = [
+            one.record for one in self._schedule.book.series.values() if not one.foreign_plans
+        ]
+        return [save for one in records for save in (*one.milestones, one.store.target) if save]
 
     def target_object(self, key: str) -> StoredObject | None:
         """Returns the object that a target needs under a key: the previous publishing node may have created it."""
@@ -210,7 +217,8 @@ class StoreTargets:
                 continue
             files = [file for file in target.files if units[_parent(file)] == unit]
             pointers = [file for file in target.pointers if units[file.key] == unit]
-            if is_exact and not await is_true_of_all(
+            may_be_passed = is_exact and not self.is_milestone(target)
+            if may_be_passed and not await is_true_of_all(
                 partial(self._is_in, changes), (*files, *pointers)
             ):
                 continue
@@ -241,7 +249,8 @@ class StoreTargets:
         """Gives up the targets that a published cut with a whole save has passed."""
         leaving = {row.key for rows in replaced.values() for row in rows}
         writers = self._schedule.book.writers
-        files = {target.largest(): target for target in self._targets() if target.files}
+        targets = filterfalse(self.is_milestone, self._targets())
+        files = {target.largest(): target for target in targets if target.files}
         self._passed.intersection_update(files)
         for file, target in files.items():
             if leaving and any(one.key in leaving for one in target.files):

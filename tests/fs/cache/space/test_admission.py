@@ -425,23 +425,24 @@ def test_crash_at_every_step_of_an_eviction(
     )
 
 
+@pytest.mark.parametrize("top", ["", "alice"], ids=["apart", "together"])
 def test_a_data_set_leaves_half_of_the_arena_to_saves(
-    make_mount: MakeMount, disk: Disk, writers: Writers, lane: str
+    make_mount: MakeMount, disk: Disk, writers: Writers, lane: str, top: str
 ) -> None:
     mount = small_mount(make_mount, disk, lane)
-    shards = [mount.path / "corpus" / f"{number}.tar" for number in range(30)]
-    shards[0].parent.mkdir()
-    assert writers.start("write", 1, mount.path / "run/step_0.pt").wait(DEADLINE_S) == 0
+    shards = [mount.path / top / "corpus" / f"{number}.tar" for number in range(30)]
+    shards[0].parent.mkdir(parents=True)
+    assert writers.start("write", 1, mount.path / top / "run/step_0/a.pt").wait(DEADLINE_S) == 0
     wait_until_durable(mount)
     disk.go_offline()
     writers.start("write", 4, *shards)
     wait_until_blocked(mount, writers)
     assert sum(shard.stat().st_size for shard in shards if shard.exists()) <= SIZE_MIB * MIB // 2
-    assert writers.start("write", 36, mount.path / "run/step_1.pt").wait(DEADLINE_S) == 0
+    assert writers.start("write", 36, mount.path / top / "run/step_1/a.pt").wait(DEADLINE_S) == 0
     disk.go_online()
     assert writers.codes() == [0, 0, 0]
     wait_until_durable(mount)
-    assert all(is_whole(str(disk.path / "corpus" / shard.name), 4) for shard in shards)
+    assert all(is_whole(str(disk.path / top / "corpus" / shard.name), 4) for shard in shards)
 
 
 @pytest.mark.parametrize("place", ["model", "tmp-checkpoint-5"])

@@ -22,6 +22,7 @@ from tests.replicator.writeback.simulated.trash_stories import (
     play_seed,
     steps_in,
 )
+from tests.support.virtual.timing import AmazonTiming
 from tests.support.virtual.writer import Process
 
 pytestmark = pytest.mark.slow
@@ -368,6 +369,37 @@ def test_every_third_checkpoint_is_a_milestone():
         assert steps_in(dict.fromkeys(team.keys()), RUN) == [30, 60, 80]
 
     play(story, retain="every 3rd")
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("obstacle", ["every 4th", "latest", "slow store", "outage"])
+def test_milestones_count_saves_that_are_not_uploaded(obstacle, nodes):
+    async def story(team):
+        store, job = team.cluster.store, Process(team.node)
+        if obstacle == "outage":
+            await team.cluster.sleep(5)
+            store.plan.fail("put", times=-1)
+        elif obstacle != "every 4th":
+            store.limits = store.limits._replace(min_part_bytes=1)
+            for transfer in (node.parts.uploads.transfer for node in team.nodes):
+                transfer.sizes = type(transfer.sizes)(16 << 10, 8 << 10)  # only parts are slow
+            team.cluster.network.timing = AmazonTiming(store, team.cluster.clock, 0, 5e6, 1 << 10)
+        for step in range(1, 12):
+            await job.write(f"{RUN}/step_{step}/model.pt", weights(step))
+            await job.write(f"{RUN}/step_{step}/_SUCCESS", b"")
+            await job.remove(f"{RUN}/step_{step - 1}")
+            await team.cluster.sleep(3)
+        await job.exit()
+        store.plan.clear()
+        await team.wait()
+        assert await team.listed() == [f"{RUN}/step_{step}" for step in (3, 6, 9)]
+        assert team.in_trash() == []
+        for step in 3, 6, 9:
+            await team.node.ask("restore", f"{RUN}/step_{step}")
+            assert await team.node.read(f"{RUN}/step_{step}/model.pt") == weights(step)
+
+    persist = obstacle if obstacle in ("every 4th", "latest") else "always"
+    play(story, nodes=nodes, rules=[{"path": "runs", "retain": "every 3rd", "persist": persist}])
 
 
 @STORES

@@ -1,4 +1,4 @@
-"""Runs take turns: the copy of a data set delays the save of another user's run only a little."""
+"""Runs take turns: the copy of a data set delays the save of a run only a little."""
 
 import pickle
 from functools import partial
@@ -21,7 +21,7 @@ CASES = [
     f"{save}-{copy}-{place}-{site}"
     for save in SAVES
     for copy in ("huge", "small")
-    for place in ("data", "runs")
+    for place in ("data", "runs", "own")
     for site in ("alone", "cluster")
 ]
 
@@ -47,20 +47,25 @@ async def save(cluster, node, step, files, size):
     return trio.current_time() - began_s
 
 
-@pytest.mark.parametrize("case", mostly_long(CASES, "shards-huge-runs-alone"))
+@pytest.mark.parametrize(
+    "case", mostly_long(CASES, "shards-huge-runs-alone", "large-huge-own-alone")
+)
 def test_a_copy_delays_a_save_at_most_twofold(case):
     kind, copy, place, site = case.split("-")
     files, size = SAVES[kind]
+    top, copier = ("runs", BOB) if place == "own" else (place, ALICE)
 
     async def story(cluster):
         node = await start(cluster, 1 + (site == "cluster"))
         for step in 1, 2, 3:
             alone_s = await save(cluster, node, step, files, size)
             await cluster.sleep(30)
+        if place == "own":  # it goes with the round of the data set
+            await node.write("runs/sft/train.log", b"step 3\n", BOB)
         count = 5 if copy == "huge" else 1200
         for number in range(count):
             file_bytes = 20 * files * size if copy == "huge" else PART_BYTES // 2
-            await node.write(f"{place}/corpus/{number}.tar", bytes(file_bytes), ALICE)
+            await node.write(f"{top}/corpus/{number}.tar", bytes(file_bytes), copier)
         await cluster.sleep(6)
         beside_s = await save(cluster, node, 4, files, size)
         print(f"FIGURE {case}: {alone_s:.1f} s alone, {beside_s:.1f} s beside the copy")
