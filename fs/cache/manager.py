@@ -6,7 +6,6 @@ import trio
 
 from fs.cache.downloads.block_download import ArenaRoom
 from fs.cache.downloads.fetcher import Fetcher
-from fs.cache.downloads.whole_loads import WholeLoads
 from fs.cache.file_sizes import FileSizes
 from fs.cache.open_files import OpenFiles
 from fs.cache.options import CacheOptions, CacheOwner
@@ -46,7 +45,6 @@ class CacheManager:
 
         room = ArenaRoom(make_room, try_make_room)
         self.fetcher = Fetcher(index, open_files, objects, store, owner, options, room)
-        self.loads = WholeLoads(open_files, paths, self.fetcher, owner, options.program_of)
         self.evictor = Evictor(index, open_files, objects, self.fetcher, owner, options)
         self._arena = open_files.arena
         self._free_space = FreeSpace(self._arena, objects, self.fetcher, self.evictor)

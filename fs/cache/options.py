@@ -1,13 +1,13 @@
 """Settings of the cache, and its interface to the rest of the node."""
 
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from fs.cache.eviction_policy import EvictionClass
 from fs.cache.replica_reader import BlockFinder, CopyRank
 from fs.metadata.catalog import no_fault
 from fs.metadata.object_table import StoredObject
-from fs.types import Attr, Fault, Op
+from fs.types import Attr, Fault
 
 
 class CacheOwner:
@@ -92,7 +92,6 @@ class CacheOptions(NamedTuple):
     - *saves_fit*: writers of files with unknown sizes need not be able to wait.
     - *has_copies*: there is an object store or a cluster. Otherwise the cache only serves the local disk.
     - *hold*: asks other nodes to keep the version of a file that is being opened. Raises FsError ESTALE.
-    - *program_of*: see fs.cache.downloads.whole_loads.
     - *may_wait*: see fs.cache.replica_reader.
     - *expects_room*: see fs.cache.space.room_waits. With it, a call waits beyond *full_wait_s* for a slow or silent
       store.
@@ -109,7 +108,6 @@ class CacheOptions(NamedTuple):
     saves_fit: bool = False
     has_copies: bool = True
     hold: Callable[[Attr], Awaitable[None]] | None = None
-    program_of: Callable[[Op], Hashable | None] = lambda op: None
     expects_room: Callable[[], Awaitable[bool]] | None = None
     may_wait: Callable[[], bool] = lambda: True
     reads_per_block: int = 1

@@ -128,15 +128,6 @@ def _leads_to(path: str, mountpoint: str) -> bool:
     return real == mountpoint and set(names) <= {"", "."}
 
 
-def program_of(pid: int) -> tuple[int, bytes] | None:
-    """Returns the process group and the name of a thread's process; None if it is unknown."""
-    try:
-        with open(f"/proc/{process_of(pid)}/comm", "rb") as file:  # Python names each thread
-            return os.getpgid(pid), file.read()
-    except OSError:
-        return None
-
-
 class ProcessTable:
     """Implements fs.posix.fences.Processes. *threads* returns the thread of each unanswered request, by `op_id`."""
 

@@ -270,7 +270,6 @@ class CopyThreads:
         opcode, unique, _, offset, size = protocol.TRANSFER.unpack_from(slot.request)
         if opcode == protocol.READ:
             permit.reads.append((offset, size))
-            permit.on_read(size)
             copier.sender.send(unique, permit.fd, offset, size)
         else:
             done = 0

@@ -122,8 +122,6 @@ class DataRequests:
         fh, offset, size = struct.unpack_from("<QQI", request, _BODY)
         attr = fetcher.attr(fh & FH_INO_MASK)
         self._note_reads(fh)
-        if opcode == protocol.READ:
-            self._cache.loads.note_read(attr.ino, size)
         if opcode == protocol.LSEEK:
             whence = size  # SEEK_DATA or SEEK_HOLE: answer as if the file had no holes
             if offset >= attr.size:
@@ -167,8 +165,6 @@ class DataRequests:
             return False
         if permit is not None:
             self._arena.direct.end_writes(ino)  # it would not see the requests of threads
-            if self._cache is not None and not fh & FH_CACHED:
-                permit.on_read = partial(self._cache.loads.note_read, ino)
             self.permits.add(opcode, fh, permit)
         return permit is not None
 

@@ -31,7 +31,7 @@ def write_part(request: memoryview | bytes, done: int, fd: int) -> int:
 class Permit:
     """Allows requests whose bytes are all in *offsets*, on the descriptor *fd*.
 
-    Threads call *is_current* before each request, and *on_read* with the size of each read.
+    Threads call *is_current* before each request.
     *reads*: offset and size of the last requests. *write*: executes a WRITE like `write_part`.
     """
 
@@ -40,7 +40,6 @@ class Permit:
     is_current: Callable[[], bool] = lambda: True
     held: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     reads: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=NOTED_READS))
-    on_read: Callable[[int], None] = lambda size_bytes: None
     write: Callable[[memoryview, int, int], int] = write_part
     users: int = 0
     was_used: bool = True

@@ -744,7 +744,7 @@ class Vfs:
         """Opens a regular file and returns the handle.
 
         A file that is not in the arena is downloaded now if it is opened for writing. For reading, blocks are
-        downloaded on demand, unless the program is known to read all of them.
+        downloaded on demand, unless readahead would fetch all of them.
         """
         if flags & os.O_ACCMODE != os.O_RDONLY and not flags & os.O_TRUNC:
             await self._before_change(self.index.attr(ino), op)
@@ -778,7 +778,7 @@ class Vfs:
             if not writable and attr.size:
                 with self.keeping_open(ino):
                     await self.hold_version(attr)
-                    is_loaded = self._cache and await self._cache.loads.on_open(attr, op)
+                    is_loaded = self._cache and await self._cache.fetcher.load_at_open(attr)
                     self.open_files.note_open(ino, flags)
                 return ino | FH_CACHED if is_loaded else ino
             if not flags & os.O_TRUNC:

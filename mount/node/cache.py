@@ -9,7 +9,6 @@ from fs.cache.manager import CacheManager
 from fs.cache.options import CacheOptions
 from fs.cache.replica_reader import CopyRank, ReplicaIndex
 from fs.errors import FsError
-from fs.fuse.callers import program_of
 from fs.integrity.disk_check import DiskCheck
 from fs.integrity.scrubber import Scrubber, ScrubContext
 from fs.metadata.object_table import StoredObject
@@ -79,7 +78,6 @@ class Cache:
                 settings.first_save_fits,
                 core.has_copies,
                 hold,
-                lambda op: program_of(core.kernel.calls.pid_of(op.op_id)),
                 cycles.expects_room.stand_in() if is_patient else None,
                 cycles.may_wait.stand_in() if in_cluster else lambda: True,
                 1 if resources.store is None else resources.store.limits.reads_per_block,

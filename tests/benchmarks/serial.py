@@ -235,11 +235,9 @@ class Meter:
         alone = "--replicas", "0"
         with self._node("read", "a", *alone) as sender, self._node("read", "b", *alone) as reader:
             for names in self._each_round(sender, reader):
-                # a new suffix makes a file unlike the earlier ones (fs.cache.downloads.whole_loads)
                 for row, work, suffix in (
                     ("whole load from a node", load, "read"),
                     ("the same by mmap", copy_mapped, "mmap"),
-                    ("the same on demand", load, names[0]),
                     ("a slice", load_slice, "slice"),
                 ):
                     paths = [reader.path / f"{name}.{suffix}" for name in names]

@@ -4,6 +4,7 @@ Invariants:
 - Only verified blocks are returned, except by `peek`, and of a file that another program has changed.
 - A file that is deleted while it is open stays readable.
 - A read needs no room in the arena, and takes none from replicas or held versions.
+- An open waits at most LOAD_WAIT_S for a download, and never fails because of it.
 """
 
 import contextlib
@@ -45,7 +46,9 @@ PEEKS = 16  # concurrent short reads, in addition to the downloads
 PEEK_S = 5.0
 COLD_OPENS = 16  # further ones are not reported
 LENT_BLOCKS = 3  # behind those of a read, so that its threads ask less often
+MIN_LOAD_BYTES = 8 << 20
 LOAD_CHECK_S = 0.5
+LOAD_WAIT_S = 3.0  # of an open, for the bytes of about a second
 
 Progress = Callable[[int, int], None]
 
@@ -302,7 +305,18 @@ class Fetcher:
             return None
         return file if await self._room.try_make(self.missing_bytes(), True, False) else None
 
-    async def load_if_allowed(self, attr: Attr) -> None:
+    async def load_at_open(self, attr: Attr) -> bool:
+        """Tries to download a file during open(2), so that the kernel can read it. Returns whether it is in RAM now."""
+        ino = attr.ino
+        if attr.size < MIN_LOAD_BYTES or not self._owner.has_passthrough():
+            return False
+        if self._owner.uses_passthrough(ino) is not None:
+            return False  # an open file keeps its lane
+        with trio.move_on_after(LOAD_WAIT_S):
+            await self._load_if_allowed(attr)
+        return bool(self.attr(ino).cached) and not self._arena.is_on_disk(ino)
+
+    async def _load_if_allowed(self, attr: Attr) -> None:
         """Downloads an open file into RAM if the allowance of readahead covers it. It goes on if this is cancelled."""
         allowance = self._downloads.allowance_at_start()
         if attr.size > self._arena.space().size_bytes // 4:
@@ -317,22 +331,6 @@ class Fetcher:
                 with trio.move_on_after(LOAD_CHECK_S):
                     await file.closed.wait()
                 allowance.refilled_s = trio.current_time()  # the link has not been idle
-
-    async def try_load(self, ino: int, least_bytes_s: float) -> None:
-        """Downloads an open file into RAM as readahead would, while this node receives *least_bytes_s*."""
-        if (file := await self._begin_load(ino)) is None:
-            return
-        self._downloads.fetch_ahead(file, range(file.count))
-        try:
-            while not (file.is_closed or file.failed):
-                due_bytes = self.fetched_bytes + least_bytes_s * LOAD_CHECK_S
-                with trio.move_on_after(LOAD_CHECK_S):
-                    await file.closed.wait()
-                if self.fetched_bytes < due_bytes:
-                    return
-        finally:
-            if not file.full_requests:
-                self._downloads.stop_readahead(file)
 
     async def begin_speculative(self, attr: Attr) -> PartialFile | None:
         """Prepares `fetch_speculative`. None: the version is cached or replaced. Raises FsError."""

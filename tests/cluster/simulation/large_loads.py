@@ -67,7 +67,6 @@ def scaled_down() -> Iterator[None]:
         stack.enter_context(
             mock.patch("mount.node.kernel.Kernel.has_passthrough", return_value=True)
         )
-        stack.enter_context(mock.patch("mount.node.cache.program_of", return_value=None))
         yield
 
 
