@@ -111,10 +111,7 @@ class Intent(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, moves: Sequence[Move], changes: Sequence[NameChange], *, is_whole: bool) -> Intent:
-        """Returns an intent that earlier releases can read only if they can finish it."""
-        is_new = any(move.etags or move.after for move in moves)
-        is_new = is_new or any(one.offset is not None or not one.has_contents for one in changes)
-        return cls(2 if is_new else 1, tuple(moves), tuple(changes), is_whole)
+        return cls(2, tuple(moves), tuple(changes), is_whole)
 
 
 Repeat = Callable[[Callable[[], None]], None]  # does some work, and again while the store is silent
