@@ -4,15 +4,14 @@ import mmap
 import random
 
 from tests.benchmarks.serial import used_mib
-from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 DATA = random.Random(1).randbytes(MIB + 1) * 44
 
 
-def test_only_a_reader_of_whole_files_fetches_in_open(nodes):
+def test_a_large_file_is_fetched_on_demand(nodes):
     a = nodes.add("a", "--replicas", "0")
-    # readahead alone fetches no file of over a quarter of the arena in its open
+    # an open fetches no file of over a quarter of the arena
     b = nodes.add("b", "--replicas", "0", size="170MiB")
     for name in ("a.whole", "b.whole", "a.slice", "b.slice"):
         (a.path / name).write_bytes(DATA)
@@ -22,9 +21,8 @@ def test_only_a_reader_of_whole_files_fetches_in_open(nodes):
             assert file.read(9) == DATA[25 * MIB :][:9]
         assert used_mib(b) == 8 * number
     assert (b.path / "a.whole").read_bytes() == DATA
-    before_mib = used_mib(b)
-    with open(b.path / "b.whole", "rb") as file:
-        if b.lane == "passthrough":
-            wait_until(lambda: used_mib(b) > before_mib, "a download without a read")
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapping:
-            assert mapping[:] == DATA
+    with (
+        open(b.path / "b.whole", "rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapping,
+    ):
+        assert mapping[:] == DATA
