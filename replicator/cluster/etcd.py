@@ -493,8 +493,8 @@ class Etcd:
 
     async def _ask_linearizable(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Sends a linearizable request. Raises WentBack."""
-        with trio.move_on_after(self._give_up_s):
-            if not self._trusted.is_set():
+        if not self._trusted.is_set():
+            with trio.move_on_after(self._give_up_s):
                 await self._trusted.wait()
         if not self._trusted.is_set():
             raise NoAnswer("etcd was unreachable, and may have lost data")
