@@ -138,11 +138,11 @@ def start_targets(stack, site):
     ]
 
 
-def time_files(times, targets, source, files, directory):
+def time_files(times, targets, source, files, directory, without):
     for name, writer, reader in targets:
         (writer.path / directory).mkdir()
         calls = [*CALLS[:2], *ONLY_ON.get(name, ()), *CALLS[2:]]
-        for call in calls:
+        for call in (one for one in calls if not one.name.startswith(without)):
             if name != CONTROL or not call.needs_mount:
                 node, row = writer if call.writes else reader, f"{files:,} files: {call.name}"
                 times.run(row, name, node, call.script, directory=directory, SOURCE=source)
@@ -217,8 +217,9 @@ def time_bucket(times, site, source, objects, rounds, with_cluster):
 @click.option("--objects", default=100_000, show_default=True)
 @click.option("--rounds", default=3, show_default=True, help="Without --whole, of the short rows.")
 @click.option("--only", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS)
+@click.option("--without", multiple=True, help="The calls on files whose names begin with this.")
 @json_option
-def main(whole, files, ranks, objects, rounds, parts, as_json):
+def main(whole, files, ranks, objects, rounds, parts, without, as_json):
     files, long_rounds = files or (10_000 if whole else 500), rounds if whole else 1
 
     def measure(progress):
@@ -234,9 +235,8 @@ def main(whole, files, ranks, objects, rounds, parts, as_json):
                 targets = start_targets(mounts, site) if set(parts) - {"bucket"} else []
                 for count, repeats in ((10, rounds), (files, long_rounds)) * ("files" in parts):
                     for number in range(repeats):
-                        time_files(
-                            times, targets, sources[count], count, f"of{count}_{'x' * number}"
-                        )
+                        directory = f"of{count}_{'x' * number}"
+                        time_files(times, targets, sources[count], count, directory, without)
                 for number, target in itertools.product(range(long_rounds), targets):
                     if "gateway" in parts:
                         time_gateway(times, target, ranks, f"job{'x' * number}", ports)

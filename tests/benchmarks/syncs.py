@@ -1,4 +1,4 @@
-"""Measures what the waits of fsync and of moves cost, beside the previous release, in turns. Needs root.
+"""Measures what fsync, moves and deletions cost, beside the previous release, in turns. Needs root.
 
 Each version has a single mount and a cluster of two, both with a bucket. A save counts from its second round on.
 """
@@ -66,7 +66,7 @@ def trainer_s(directory):
 
 
 def make_work(files):
-    """Returns the measurements. Each gets its own directory and the number of the round."""
+    """Returns the measurements. Each gets its own directory, the number of the round, and the mount."""
     source, state = harness.session_base() / "tree", {"weights": torch.rand(16 << 20)}
     source.mkdir()
     for path in (source / f"{number}.txt" for number in range(files)):
@@ -78,15 +78,21 @@ def make_work(files):
         home.mkdir()
         return seconds_of(subprocess.check_call, command, cwd=home)
 
+    def removal_s(home, mount):
+        copy_s(home, "cp", "-r", source, ".")
+        mount.cli("wait", str(home))
+        return seconds_of(subprocess.check_call, ["rm", "-rf", home])
+
     # The names of the copies must not look like a series.
     return {
-        "fsync of a new file": lambda at, n: sync_s(at / f"{n}-{k}.txt" for k in range(SYNCS)),
-        "fsync of an appended line": lambda at, n: sync_s([at / "lines.txt"] * SYNCS),
-        "tar x": lambda at, n: copy_s(at / ("x" * (n + 1)), "tar", "xf", f"{source}.tar"),
-        "cp -a": lambda at, n: copy_s(at / ("x" * (n + 1)), "cp", "-a", source, "."),
-        "torch.save": lambda at, n: seconds_of(torch.save, state, at / f"step_{n}.pt"),
-        "dcp.save": lambda at, n: seconds_of(dcp.save, state, checkpoint_id=at / f"step_{n}"),
-        "a save of the Trainer": lambda at, n: trainer_s(at / ("x" * (n + 1))),
+        "fsync of a new file": lambda at, n, _: sync_s(at / f"{n}-{k}.txt" for k in range(SYNCS)),
+        "fsync of an appended line": lambda at, n, _: sync_s([at / "lines.txt"] * SYNCS),
+        "tar x": lambda at, n, _: copy_s(at / ("x" * (n + 1)), "tar", "xf", f"{source}.tar"),
+        "cp -a": lambda at, n, _: copy_s(at / ("x" * (n + 1)), "cp", "-a", source, "."),
+        "rm -rf": lambda at, n, mount: removal_s(at / ("x" * (n + 1)), mount),
+        "torch.save": lambda at, n, _: seconds_of(torch.save, state, at / f"step_{n}.pt"),
+        "dcp.save": lambda at, n, _: seconds_of(dcp.save, state, checkpoint_id=at / f"step_{n}"),
+        "a save of the Trainer": lambda at, n, _: trainer_s(at / ("x" * (n + 1))),
     }
 
 
@@ -107,15 +113,17 @@ def start_site(stack, lab, commit, nodes):
 
 
 @click.command(help=__doc__)
-@click.option("--files", default=1000, show_default=True, help="for tar and cp")
+@click.option("--files", default=1000, show_default=True, help="for tar, cp and rm")
 @click.option("--rounds", default=5, show_default=True)
+@click.option("--only", multiple=True, default=[""], help="the rows that begin with this")
 @json_option
-def main(as_json, files, rounds):
+def main(as_json, files, rounds, only):
     rows = defaultdict(lambda: defaultdict(list))
     versions = {"this version": None, "previous release": PREVIOUS}
     with contextlib.ExitStack() as stack:
         stack.callback(harness.close_all)
-        lab, work = Lab(stack), make_work(files)
+        lab = Lab(stack)
+        work = {name: one for name, one in make_work(files).items() if name.startswith(only)}
         for site, nodes in (("cluster", "ab"), ("single mount", "")):
             with contextlib.ExitStack() as mounts:
                 turns = [
@@ -124,7 +132,7 @@ def main(as_json, files, rounds):
                 for (name, measure), number in itertools.product(work.items(), range(rounds + 1)):
                     for label, mount in turns:
                         (home := mount.path / name.replace(" ", "-")).mkdir(exist_ok=True)
-                        took_s = measure(home, number)
+                        took_s = measure(home, number, mount)
                         mount.cli("wait", str(home))
                         rows[f"{site}: {name}"][label] += [1e3 * took_s] * bool(number)
                         if number == rounds:  # a full Ceph stops answering

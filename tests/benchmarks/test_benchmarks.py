@@ -80,7 +80,7 @@ def test_databases() -> None:
 def test_syncs() -> None:
     command = [sys.executable, *"-m tests.benchmarks.syncs --files 5 --rounds 1 --json".split()]
     rows = json.loads(subprocess.check_output(command, cwd=harness.REPO_ROOT, timeout=500))["rows"]
-    assert [len(row["samples"]) for row in rows] == [2] * 14
+    assert [len(row["samples"]) for row in rows] == [2] * 16
 
 
 @pytest.mark.slow
