@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 from fs.checkpoints.frameworks import INDEXES, ITERATION_TRACKER
 from fs.checkpoints.names import ASIDE, Group, Lessons, has_temporary, recognise, series_by_stem
 from fs.checkpoints.vocabulary import is_log, is_tracker
+from fs.types import NAME_MAX_BYTES
 
 MAX_POINTER_BYTES = 1024
 MAX_TRACKER_BYTES = 64 << 10
@@ -89,7 +90,10 @@ def paths_in(key: str, text: str) -> list[str]:
 
 
 def _plausible(paths: list[str]) -> list[str]:
-    distinct = dict.fromkeys(paths)
+    # A longer name cannot exist, and the numbers in a line of hex digits would take seconds to examine.
+    distinct = dict.fromkeys(
+        path for path in paths if max(map(len, path.split("/"))) <= NAME_MAX_BYTES
+    )
     return [path for path in distinct if len(path) < MAX_PATH_BYTES and path.count("/") < MAX_DEPTH]
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fs.checkpoints.names import recognise
-from fs.checkpoints.pointers import mentions, retarget
+from fs.checkpoints.pointers import mentions, paths_in, retarget
 from fs.checkpoints.vocabulary import is_tracker
 
 TRACKERS = [
@@ -57,3 +57,9 @@ def test_logs_and_settings_name_nothing(name, text):
 def test_best_is_a_pointer_but_no_tracker():
     assert mentions("r/best", "/ckpt/r/step_30", recognise("r/step_30/a.pt"))
     assert not is_tracker("r/best")
+
+
+def test_a_word_that_is_too_long_for_a_name_is_no_path():
+    longest = "runs/" + "1f" * 127 + "1"
+    assert paths_in("latest", longest) == [longest]
+    assert paths_in("latest", longest + "f") == []
