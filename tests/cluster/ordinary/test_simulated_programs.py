@@ -20,7 +20,11 @@ RARE_SEEDS += 7027, 7042, 7371
 MENDED_SEEDS = 829, 4960, 4986, 7279, 7342, 10054
 MENDED_SEEDS += 477, 592, 622, 655, 668, 960, 980, 4635, 5638, 10003
 MENDED_SEEDS += 502, 667, 672, 726, 968, 30_027, 30_039, 30_161
-FAULTS = {30_322: "a recovery goes back past a finished save that nobody has synced"}
+FAULTS = {
+    30_322: "the job overwrites its first save before that is safe, so the one before returns",
+    31_108: "a recovery moves the synced file of a torn save aside",
+    31_171: "beside an open array, a renamed file keeps its old name in the store for a while",
+}
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 SEEDS |= {*MENDED_SEEDS, *range(STOPPING_SEEDS, STOPPING_SEEDS + 50)}
 SEEDS |= {*range(REOPENING_SEEDS, REOPENING_SEEDS + 40), *range(MOVING_SEEDS, MOVING_SEEDS + 50)}
