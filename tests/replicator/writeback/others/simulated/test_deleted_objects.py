@@ -282,7 +282,7 @@ def test_a_part_that_is_deleted_in_the_bucket_stays_deleted():
                 await job.write(f"run/step_{step}/{name}", weights(step))
             await cluster.sleep(100)
         await job.exit()
-        del cluster.store._objects[key := "run/step_3/optimizer.pt"]
+        cluster.store.delete(key := "run/step_3/optimizer.pt")
         await cluster.sleep(600)
         assert key not in cluster.store._objects
 
