@@ -47,7 +47,6 @@ from replicator.writeback.single_file import SingleFile
 from replicator.writeback.staging.contents import CutContents
 from replicator.writeback.staging.parts import Parts, Sending
 from replicator.writeback.staging.stager import Stager
-from replicator.writeback.switching.displacer import Displacer
 from replicator.writeback.switching.objects import ObjectChanges
 from replicator.writeback.switching.spare_copies import SpareCopies
 from replicator.writeback.switching.switch import Switch
@@ -450,7 +449,6 @@ class Publisher:
         writer, safe, cuts, outputs = self.writer, self.safe, self.cuts, self.outputs
         contents, parts, spares, changes = self._new_writers(unit)
         trashing = Trashing(transfer, differences, writer.trash, self.remains, events=self)
-        displacer = Displacer(unit, transfer, differences, trashing, cuts, changes)
         cutter = Cutter(
             unit, transfer, schedule, cuts, self.scopes, outputs, contents.snapshots,
             self.closed, self.deletions, safe, self.keeper, self._unsure, self.claimed, events=self,
@@ -464,7 +462,7 @@ class Publisher:
             unit, transfer, schedule, safe, cuts, outputs, self.deletions, self._oldest_ns
         )
         return await run_round(
-            unit, self._unsure, displacer, cutter, self._planner, trashing, stager, switch, recorder
+            unit, self._unsure, cutter, self._planner, trashing, stager, switch, recorder
         )
 
     def _new_writers(self, unit: str, *, is_alone: bool = False) -> _Writers:

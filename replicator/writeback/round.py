@@ -13,7 +13,6 @@ from replicator.writeback.cutting.cutter import Cutter
 from replicator.writeback.planning.planner import Planner
 from replicator.writeback.recording import Recorder
 from replicator.writeback.staging.stager import Stager
-from replicator.writeback.switching.displacer import Displacer
 from replicator.writeback.switching.switch import Switch
 from replicator.writeback.switching.trashing import Trashing
 from replicator.writeback.transfer.unsure_keys import UnsureKeys
@@ -22,7 +21,6 @@ from replicator.writeback.transfer.unsure_keys import UnsureKeys
 async def run_round(
     unit: str,
     unsure: UnsureKeys,
-    displacer: Displacer,
     cutter: Cutter,
     planner: Planner,
     trashing: Trashing,
@@ -36,10 +34,6 @@ async def run_round(
         await unsure.ask_store(keys)
         return True
     try:
-        # Alice has deleted run/, and Bob has made his own. A new mount would show him her objects, so they leave first.
-        if await displacer.clear_paths():
-            return True
-
         # 1. Wait for a cut, so that the store never mixes shard_0.pt of one save with shard_1.pt of the next.
         # Large files that are closed already travel meanwhile. Open files, such as logs, join the cut as snapshots.
         choice = await cutter.wait(meanwhile=stager.parts.send_early)

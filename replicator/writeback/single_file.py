@@ -9,7 +9,7 @@ from replicator.writeback.context import RETRY_S, CutOutdated, Events, TransferC
 from replicator.writeback.cutting.open_outputs import OpenOutputs
 from replicator.writeback.manifests.store_side import SafeStore
 from replicator.writeback.planning.differences import Difference, Differences
-from replicator.writeback.planning.displacement import wait_for_displaced
+from replicator.writeback.planning.displacement import Displacement
 from replicator.writeback.staging.contents import CutContents
 from replicator.writeback.staging.parts import Parts
 from replicator.writeback.switching.objects import ObjectChanges
@@ -42,7 +42,7 @@ class SingleFile:
             changes = {found.key: found}
             await self.differences.update()
             await safe.open_series([found])
-            if wait_for_displaced(self.differences, self.transfer.objects, changes):
+            if Displacement(self.differences, self.transfer.objects).hold(changes):
                 await trio.sleep(RETRY_S)
                 return
             await self.changes.put_private_directories(found.key)

@@ -181,10 +181,6 @@ class Cuts:
             if name and is_idle and self._transfer.paths.find(name) is None:
                 del self._units[name]
 
-    def force(self, name: str) -> None:
-        """Lets the next cut of a unit come at once."""
-        self._unit(name).lost_cuts = MAX_LOST_CUTS
-
     def note_lost(self, name: str) -> None:
         """Notes that the job has destroyed contents of a cut before they were sent."""
         self._unit(name).lost_cuts += 1

@@ -27,7 +27,7 @@ from replicator.writeback.cutting.withheld_saves import LACKS_RANK, keys_without
 from replicator.writeback.manifests.store_side import SafeStore
 from replicator.writeback.planning.deletions import EarlyDeletions
 from replicator.writeback.planning.differences import Difference
-from replicator.writeback.planning.displacement import wait_for_displaced
+from replicator.writeback.planning.displacement import Displacement
 from replicator.writeback.planning.plan import PathSet, former_names
 from replicator.writeback.planning.scheduler import Schedule
 from replicator.writeback.transfer.unsure_keys import UnsureKeys
@@ -97,7 +97,7 @@ class Cutter:
     ) -> CutChoice | None:
         """Returns when the differences are a cut, and then cancels *meanwhile*. None: other work comes first."""
         unit, schedule, sending, reviewed = self.unit, self.schedule, None, set[KeptSeries]()
-        had_displaced, is_caught_up = self._has_displaced(), False
+        is_caught_up = False
         schedule.uncut.add(unit)
         try:
             self.safe.review_outdated()
@@ -111,9 +111,7 @@ class Cutter:
                     with trio.move_on_after(LOOK_S):  # a cut would take the target along
                         await self.keeper.until_current(outdated)
                     continue
-                if schedule.book.restoring or (
-                    sending and (self.unsure.of(unit) or self._has_displaced() != had_displaced)
-                ):
+                if schedule.book.restoring or (sending and self.unsure.of(unit)):
                     return None
                 choice = self.cuts.choose(unit) if is_joined else CutChoice(LOOK_S)
                 if not choice.wait_s and not self.cuts.is_urgent(unit):
@@ -158,10 +156,13 @@ class Cutter:
         await self.safe.add_to(changes, self.unit, is_exact=is_exact)
         changes |= self._order.hidden_by_targets(before, changes, is_forced=choice.is_forced)
         self._order.note_beside(before, self.claimed)
-        displacing = wait_for_displaced(self.differences, self.transfer.objects, changes)
+        # Alice has deleted run/, and Bob has made his own. A new mount would show him her objects, so they leave first.
+        displacement = Displacement(self.differences, self.transfer.objects)
+        displacing = displacement.hold(changes)
         for found in former_names(filter(None, map(changes.get, self.claimed)), changes):
             del changes[found.key]
         left_out = PathSet([key for key in (*self.claimed, *displacing) if changes.pop(key, None)])
+        changes |= displacement.deletions(self.unit)
         keys = withheld.keys() - changes.keys() - {*self.claimed}  # a target may have such a name
         changes |= {key: withheld[key] for key in keys}
         return Cut(changes, choice, self._order, at_s, at_ns, is_exact, spared, left_out, keys)
@@ -195,9 +196,6 @@ class Cutter:
 
     def _changes_stored_files(self) -> bool:
         return any(one.old and not one.is_output for one in self._newest())
-
-    def _has_displaced(self) -> bool:
-        return self.unit in map(self.differences.unit_of, self.differences.displaced)
 
     def _is_new_weights(self, found: Difference) -> bool:
         if not found.has_new_contents or is_aside(found.key) or found.is_output:

@@ -33,17 +33,26 @@ class Displacement:
         self._staying: set[str] = set()
         if differences.retention.promises.problem:  # an earlier rule may retain any of them
             self._staying = {old.key for _, old, _ in self._displaced}
-        blocked = [
-            (change, taken)
-            for change, old, taken in self._displaced
-            if not old.key.endswith("/") and (taken or old.key in self._staying)
-        ]
+        blocked = [(one, taken) for one, old, taken in self._displaced if self._blocks(old, taken)]
         self._paths = {taken or change.key for change, taken in blocked}
         self._checkpoints = {change.checkpoint for change, _ in blocked} - {""}
         self._above = {path + "/" for key in self._staying for path in paths_above(key)}
 
-    def must_wait(self, change: Difference) -> bool:
-        """Returns whether a difference has to wait for the displaced objects."""
+    def _blocks(self, old: StoredObject, taken: str) -> bool:
+        if old.key.endswith("/"):
+            return bool(taken) and self._can_leave(old)
+        return bool(taken) or old.key in self._staying
+
+    def hold(self, changes: Mapping[str, Difference]) -> list[str]:
+        """Returns the keys that have to wait for the displaced objects, and records the reason for users."""
+        keys = [
+            key for key in (changes if self._displaced else ()) if self._must_wait(changes[key])
+        ]
+        for found in filter(None, map(self._differences.at, keys)):
+            self._differences.decide(found, _DISPLACING)
+        return keys
+
+    def _must_wait(self, change: Difference) -> bool:
         return (
             not self._paths.isdisjoint(paths_above(change.key))
             or change.checkpoint in self._checkpoints
@@ -76,15 +85,3 @@ class Displacement:
             and each.key not in self._differences.decisions
             for each in self._differences.of(found.ino)
         )
-
-
-def wait_for_displaced(
-    differences: Differences, objects: ObjectTable, changes: Mapping[str, Difference]
-) -> list[str]:
-    """Returns the keys that cannot change yet, and records the reason for users."""
-    if not differences.displaced:
-        return []
-    waiting = list(filter(Displacement(differences, objects).must_wait, changes.values()))
-    for found in filter(None, (differences.at(each.key) for each in waiting)):
-        differences.decide(found, _DISPLACING)
-    return [found.key for found in waiting]

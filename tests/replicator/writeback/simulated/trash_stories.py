@@ -4,6 +4,7 @@ python -m tests.replicator.writeback.simulated.trash_stories bucket|directory FI
 """
 
 import contextlib
+import gc
 import random
 import sys
 import tempfile
@@ -224,7 +225,8 @@ class Story:
             await node.ask("restore", path, op.uid, to=b"copy")
             copies = {"copy" + key.removeprefix(path): file for key, file in files.items()}
             copies |= await self.retained_with(deletion, "copy")
-            assert await self.team.files() == self.live | copies
+            found, expected = await self.team.files(), self.live | copies
+            assert found == expected, sorted({key for key, _ in found.items() ^ expected.items()})
             await node.remove("copy")
             await node.ask("restore", "copy", op.uid, erases=True)
         await self.team.wait()
@@ -292,7 +294,10 @@ def play_seed(seed, *, is_directory, is_traced=True):
 
 if __name__ == "__main__":
     seeds, failed = range(int(sys.argv[2]), int(sys.argv[3]) + 1), []
+    gc.freeze()
+    gc.disable()  # one collection for each seed saves a fifth of the time
     for seed in seeds:
+        gc.collect()
         try:
             play_seed(seed, is_directory=sys.argv[1] == "directory", is_traced=len(seeds) == 1)
         except Exception:
