@@ -5,7 +5,7 @@ A *partner* is a process of the same user that has saved in step with the job. O
 Invariants:
 - A partner goes back with the job only on proof that they are one: their launcher, or the names of parts of one save.
 - Without that proof, its finished files stay. If it has died too, the job's files then stay as well
-  (replicator.saves.recovery_rules.moments), because an error is better than two steps that load together.
+  (replicator.saves.recovery_rules.harm), because an error is better than two steps that load together.
 - A process that has saved again since the death is another job.
 """
 

@@ -23,10 +23,10 @@ from fs.types import NO_INODE
 from fs.writers.bursts import Burst
 from fs.writers.writes import NODE_LOST, SECOND_NS, GroupOf, Kind, Write, Writer, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS
-from replicator.saves.recovery_rules.harm import harm_of, harm_of_leaving
+from replicator.saves.recovery_rules.harm import Ahead, FinalCheck
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.last_save import Decision
-from replicator.saves.recovery_rules.moments import Ahead, Moment, NoMoment, numbers_in
+from replicator.saves.recovery_rules.moments import Moment, NoMoment, numbers_in
 
 
 class Kept(NamedTuple):
@@ -89,7 +89,6 @@ class _Impossible(Exception):
 def plan_undo(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     """Returns the changes that undo a save. New inodes have number 0."""
     job, undone = decision.job, set(decision.writes)
-    harm = harm_of(decision)
     writes = [write for write in decision.save.writes if write in undone]
     whole = decision.save
     began_ns, is_alone = decision.save.began_ns, len(undone) == 1 < len(decision.save.large)
@@ -104,8 +103,6 @@ def plan_undo(decision: Decision, scene: Scene) -> Restoration | UndoRefusal:
     if is_removed and job.first_end.status != NODE_LOST:
         # A workflow tool removes the output of its failed step, so that the step runs again.
         return UndoRefusal(f"{decision.key} has been removed since", is_harmless=True)
-    if harm:
-        return UndoRefusal(harm)
     roles = decision.save.kind or set(decision.save.large_roles)
     earlier = [save for save in job.saves if save.began_ns < began_ns and save.kind & roles]
     if whole.is_committed is False and not (earlier and decision.save.kind):
@@ -231,8 +228,6 @@ class _Undo:
         writes = [*(write for save in skipped for write in save.writes), *decision.writes]
         self._moment = Moment(decision, writes, scene.group_of)
         self._writes = self._moment.undone
-        for save in skipped[-1:]:
-            self._moment.check_skipped(save)
         self._is_loss = decision.is_loss or any(
             scene.is_lost(scene.now[key])
             for save in skipped
@@ -254,12 +249,7 @@ class _Undo:
         }
         self._dead_neighbours = [writer for writer in job.neighbours if writer.has_died]
         self._needed = self._find_needed()
-        self._skipped = skipped
-        self._later = [] if skipped or base.save is None else self._saves_since(base.save)
-        for save in self._later:
-            self._advance_to(save)
-        if base.save is not None and not skipped:
-            self._needed = self._deleted_beside(base.save) | self._needed
+        self._needed |= self._at_moment()
         for key, last in self._moment.staying.items():
             versions = (*filter(None, [scene.now.get(key)]), *self._versions.get(key, ()))
             self._needed[key] = next(filter(last.has_made, versions), None)
@@ -272,11 +262,9 @@ class _Undo:
         self._aside: dict[str, SavedFile] = {}
 
     def plan(self) -> Restoration | UndoRefusal:
-        """Raises _Impossible."""
-        for save in [] if self._is_loss else self._skipped[-1:]:
-            if any(is_tracker(key) for one in self._saves_since(save) for key in one.ending):
-                # slot_a/ must not go back by two saves while `latest` names the whole slot_b/.
-                raise _Impossible("a later save of other names is complete")
+        """Raises _Impossible, NoMoment."""
+        # The moment itself can be the obstacle, whichever files have a copy.
+        self._check(self._scene.now)
         changes: dict[str, list[Write]] = {}
         for write in self._writes:
             if write.kind in (Kind.FILE, Kind.LINK) or (
@@ -304,6 +292,10 @@ class _Undo:
             self._complete(key, is_previous=is_previous)
         self._restored |= {file.key: file for file in self._step_files()}
         return self._restoration()
+
+    def _check(self, after: Mapping[str, SavedFile]) -> None:
+        scene = self._scene
+        FinalCheck(self._moment, scene.now, after, scene.outputs, scene.is_lost).check()
 
     def _whole_by_products(self) -> list[str]:
         """Returns the best files and results that stay, because they make no broken save look complete or newest."""
@@ -406,40 +398,25 @@ class _Undo:
                 files[key] = next(filter(write.has_made, versions), first)
         return files
 
-    def _saves_since(self, base: Burst) -> list[Burst]:
-        """Returns the intact saves of other names that have ended as the base has: slot_a/ has set `latest` too."""
-        until_ns = min((write.began_ns for write in self._decision.writes), default=0)
-        later = (one for one in self._job.saves if base.ended_ns < one.ended_ns <= until_ns)
-        closed = (one for one in later if not any(write.is_open for write in one.writes))
-        alike = (one for one in closed if one.ending & base.ending or _replaces(one, base))
-        return [one for one in alike if all(self._files_of(one, one.files).values())]
-
-    def _deleted_beside(self, base: Burst) -> dict[str, SavedFile | None]:
-        """Returns what the undone save has deleted of the last saves of other names. A pause may have divided one."""
-        deleted = {write.key for write in self._writes if write.kind is Kind.DELETE}
-        began_ns = min(write.began_ns for write in self._writes) if deleted else 0
-        # state_4.json returns with model_4.pt, although it has come too early to count as a part.
-        steps = {n for one in base.large if one.key in deleted for n in numbers_in(one.key)}
-        small = Burst([one for one in self._moment.changes if not one.is_data], ())
-        states = {key for key in deleted if set() < numbers_in(key) <= steps}
-        found = self._files_of(small, set(filter(is_named_like_state, states)))
-        roles = set(base.kind)
-        for save in reversed(self._job.saves):
-            if save.ended_ns <= began_ns and not save.kind & roles:
-                roles |= save.kind
-                if all((files := self._files_of(save, deleted)).values()):
-                    found.update(files)
-        return found
-
-    def _advance_to(self, save: Burst) -> None:
-        """Makes the end of a later save the state that returns."""
-        deletions = [write for write in save.writes if write.kind is Kind.DELETE]
-        if has_replaced := any(write.role in save.kind for write in deletions):
-            # base_4.pt has replaced base_1.pt and its deltas. After an export, a deletion may begin the next save.
-            for write in deletions:
-                self._needed.pop(write.key, None)
-        is_resumed_from = has_replaced or any(map(is_tracker, save.ending))
-        self._needed |= self._files_of(save, save.files if is_resumed_from else save.ending)
+    def _at_moment(self) -> dict[str, SavedFile | None]:
+        """Returns what the undone changes have taken from the job's other saves, such as the `latest` of slot_b/."""
+        undone, first = set(self._writes), {one.key: one for one in reversed(self._writes)}
+        kept = Burst([one for one in self._moment.changes if one not in undone], ())
+        files = self._files_of(kept, first.keys() & kept.files.keys())
+        deleted = {key for key in files if first[key].kind is Kind.DELETE}
+        found = {
+            key: files[key] for key in files.keys() - deleted if files[key] and key in self._needed
+        }
+        # The job can do without an older step_2/, and without a best file.
+        roles = set(map(role_in_job, self._needed))
+        others = {
+            key for key in deleted if not (first[key].role in roles or first[key].is_by_product)
+        }
+        # state_4.json returns only with model_4.pt. A base and its deltas return together, or not at all.
+        weights = deleted & {*others, *self._needed}
+        steps = {n for key in weights if kept.files[key].is_data for n in numbers_in(key)}
+        others = {key for key in others if numbers_in(key) <= steps}
+        return found | {key: files[key] for key in others if all(map(files.get, others))}
 
     def _has_replaced_unproven(self) -> bool:
         replaced_ns = {write.key: write.replaced_ns for write in reversed(self._writes)}
@@ -556,10 +533,6 @@ class _Undo:
         may_leave &= self._decision.is_first or not scene.group_of(self._decision.key)
         if not (weights or may_leave):
             raise _Impossible("no earlier save has a copy")
-        if harm := harm_of_leaving(self._decision, self._restored):
-            return UndoRefusal(harm)
-        if deleted := self._deleted_for_good(after):
-            raise _Impossible(f"it has deleted {deleted}, which cannot return")
         for key in self._restored.keys() & scene.now.keys():
             now = scene.now[key]
             if now.mtime_ns == self._restored[key].mtime_ns and not scene.is_lost(now):
@@ -572,10 +545,9 @@ class _Undo:
         if not self._restored and all(entry.key in locks for entry in aside):
             return UndoRefusal("the directory shows the earlier save", is_harmless=True)
         leaving = tuple(entry.key for entry in aside if entry.key.endswith("/"))
-        changed = {*self._restored, *self._aside, *scene.outputs}
         rest = {key: one for key, one in scene.now.items() if not key.startswith(leaving)}
-        rest = {key: file for key, file in rest.items() if key not in changed}
-        self._moment.check(scene.now, rest, self._restored.values(), scene.is_lost)
+        rest = {key: file for key, file in rest.items() if key not in self._aside}
+        self._check(rest | self._restored)
         saved_ns = max(file.mtime_ns for file in weights or files)
         back = kept.checkpoint if kept else WholeSave("", saved_ns, files)
         shown = max(weights, key=self._prominence, default=None)
@@ -613,17 +585,6 @@ class _Undo:
         pairs = ((lock, self._scene.now.get(lock.key)) for lock in locks)
         held = (now for lock, now in pairs if now is not None and lock.has_made(now))
         return {file.key: file for file in held if file.key not in self._restored}
-
-    def _deleted_for_good(self, after: Mapping[str, SavedFile]) -> str:
-        """Returns buffer_1.pt if the job has deleted it after a whole buffer_2.pt, and would be left with neither."""
-        staying, leaving = set(map(role_in_job, after)), set()
-        for write in self._writes:
-            if write.kind is Kind.DELETE and write.role in leaving and write.role not in staying:
-                return write.key
-            now = self._aside.get(write.key)
-            if now and now.is_data and not (write.is_open or self._scene.is_lost(now)):
-                leaving.add(write.role)
-        return ""
 
     def _prominence(self, file: SavedFile) -> tuple[int | tuple[int, ...], ...]:
         """Ranks the files by which a user may know the save that the job resumes from."""
@@ -763,13 +724,6 @@ class _Undo:
             or self._scene.is_lost(file)
             or self._scene.last_write(file) is None
         )
-
-
-def _replaces(save: Burst, other: Burst) -> bool:
-    """Returns whether a save has deleted its predecessor, and weights of *other* with it."""
-    deletions = [write for write in save.writes if write.kind is Kind.DELETE]
-    has_other = any(write.key in other.files and write.role in other.kind for write in deletions)
-    return has_other and any(write.role in save.kind for write in deletions)
 
 
 def directories_of(writes: Iterable[Write], group_of: GroupOf) -> set[str]:

@@ -116,13 +116,11 @@ MENDED = {
     "new ranks look like workers with one counter": ("resized", 2083, 135),
     "the temporary file of the next save counts for a whole one": ("resized", 2098, 79),
     "a torn state goes back by two versions": ("rewritten", 2080, 58),
-}
-# Kills whose recovery still does harm.
-KNOWN_FAULTS = {
-    "the new state_3000.json of a resumed job looks like a crash.txt": ("resized", 5007, 120),
     "a whole save leaves with its renamed directory": ("trials", 5012, 76),
     "the last deletion of a trial is undone": ("trials", 6010, 30),
-    "a job with an early state no longer resumes": ("early-state", 6047, 11),
+    "a trial gets an older save back while it deletes its last": ("trials", 1064, 109),
+    "the pointer of a first slot goes back": ("uneven", 1090, 34),
+    "a late state goes back after a first save": ("early-state", 6047, 11),
 }
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
@@ -204,12 +202,9 @@ def test_a_finished_deletion_stays_although_the_job_usually_deletes_first(kind, 
     assert record.recovered(record.decision(job.script.fails_at_s))[0] is None
 
 
-@pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
-@pytest.mark.parametrize("name", KNOWN_FAULTS)
-def test_a_rare_kill_does_no_harm(name):
-    kind, seed, done = KNOWN_FAULTS[name]
-    job = (KilledWorkload if kind in WORKLOADS else KilledJob)(kind, seed)
-    assert set(job.faults(done)) <= {NO_RESUME}
+def test_a_new_state_file_never_stays_beside_the_save_before():
+    """The job has resumed, so its record has no earlier state_2500.json that would show a part of a save."""
+    assert set(KilledJob("resized", 5007).faults(120)) <= {NO_RESUME}
 
 
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():

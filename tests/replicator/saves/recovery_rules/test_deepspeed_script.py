@@ -5,10 +5,11 @@ import pytest
 from fs.checkpoints.names import recognise
 from fs.writers.writes import NODE_LOST, SECOND_NS
 from replicator.saves.recovery_rules.comparison import Facts
-from replicator.saves.recovery_rules.harm import harm_of
 from replicator.saves.recovery_rules.jobs import job_of
 from replicator.saves.recovery_rules.last_save import decide
+from replicator.saves.recovery_rules.undo import Scene, plan_undo
 from tests.replicator.saves.recovery_rules.replay import Call, Pace, Replay
+from tests.replicator.saves.recovery_rules.test_undo_plan import file_of
 
 SHARD = "run/global_step{}/zero_pp_rank_{}_mp_rank_00_optim_states.pt"
 
@@ -30,6 +31,10 @@ def test_torn_shard_is_undone_after_an_early_pointer(between_saves_s):
         write(0, "run/latest", 12)
     writers = replay.end(NODE_LOST, 1)
     decision = decide(job_of(writers[0, 0], writers, recognise), Facts({}, set()))
-    assert harm_of(decision) == ""
     keys = {SHARD.format(3, 0), SHARD.format(3, 1), "run/zero_to_fp32.py", "run/latest"}
     assert sorted(change.key for change in decision.writes) == sorted(keys)
+    versions = [file_of(write, number) for number, write in enumerate(replay.writes)]
+    now = {file.key: file for file in versions}
+    scene = Scene(now, {}, [], [], [], lambda file: False, lambda file: None, recognise, versions)
+    plan = plan_undo(decision, scene)
+    assert {file.key for file in (*plan.aside, *dict(plan.restored))} == keys
