@@ -499,6 +499,7 @@ class SeriesBook:
         self._last_move: dict[InodeNumber, int] = {}
         self._kept: Counter[VersionId] = Counter()
         self._watching: dict[InodeNumber, set[KeptSeries]] = {}
+        self._by_change: dict[KeptSeries, int] = {}  # their `changed_ns`, in its order
 
     def open(self, records: Iterable[SeriesRecord], now_ns: int, *, has_followed: bool) -> None:
         """This node keeps the series now, and has read the records of its predecessor."""
@@ -528,6 +529,7 @@ class SeriesBook:
         for table in (self.series, self.noted, self.torn, self._kept, self._watching):
             table.clear()
         self.unchecked, self.rejected, self.damaged = set(), set(), {}
+        self._by_change.clear()
         self.writers.take_over(KnownWriters())
 
     # names
@@ -604,6 +606,7 @@ class SeriesBook:
         self.watch(series, set())
         self.keep(series, set())
         del self.series[series.record.name]
+        self._by_change.pop(series, None)
         self.wakeup.send()
 
     # changes
@@ -630,6 +633,16 @@ class SeriesBook:
         """Notes that a file was opened for writing, or closed."""
         if (series := self.series_of(key)) is not None:
             series.wake(has_changed=True)
+
+    def note_listing(self, series: KeptSeries) -> None:
+        """A review has just begun to read the names of a series."""
+        if self._by_change.get(series) != series.changed_ns:
+            self._by_change.pop(series, None)
+            self._by_change[series] = series.changed_ns
+
+    def changed_since(self, at_ns: int) -> Iterator[KeptSeries]:
+        """Yields the series that have changed since a time, the latest first. It looks at no others."""
+        return itertools.takewhile(lambda one: one.changed_ns >= at_ns, reversed(self._by_change))
 
     def watch(self, series: KeptSeries, inos: set[InodeNumber]) -> None:
         """Lists a series again when one of these inodes loses its name."""

@@ -255,9 +255,11 @@ def series_in_step(book: SeriesBook, series: KeptSeries) -> tuple[tuple[str, int
         files = (file for one in near for file in one.data()[:1] if file.uid == uid)
         return any(not any(map(is_best, file.key.split("/"))) for file in files)
 
+    # The clock of its writer may be ahead of the keeper's.
+    since_ns = min(saves[0].saved_ns, saves[0].changed_ns) - margin_ns
     names = (
-        (name, margin_ns)
-        for name, other in book.series.items()
+        (other.record.name, margin_ns)
+        for other in book.changed_since(since_ns)
         if other is not series and all(has_come_with(save, other) for save in saves[:-1])
     )
     return tuple(itertools.islice(names, MAX_IN_STEP))

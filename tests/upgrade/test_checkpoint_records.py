@@ -133,6 +133,7 @@ OldManifest = shape(
     files=OldListing, pointers=OldListing, directories=OldListing, carried=Texts,
 )  # fmt: skip
 ADDED = {"outlived_ns": 9, "parts": ("run/critic/*",), "whole_ns": 8}
+IN_STEP = (("run/disc/step_#", 30),)
 OldRules = shape("OldRules", rules=tuple[tuple[str, str, str], ...], until_ns=(int, 0))
 OldRetention = shape("OldRetention", format=Literal[1], periods=tuple[OldRules, ...])
 
@@ -156,6 +157,7 @@ def test_the_release_opens_records_of_today(name, kind, record):
     ("name", "kind", "record"),
     [
         ("manifest.json", OldManifest, replace(MANIFEST, habit=HABIT, begun_ns=7, **ADDED)),
+        ("manifest.json", OldManifest, replace(MANIFEST, in_step=IN_STEP)),
         ("retention.json", OldRetention, RETENTION),
     ],
 )
@@ -164,3 +166,11 @@ def test_the_release_opens_manifests_of_today(name, kind, record):
     manifests.write_record(store, name, record)
     written, _ = store.read(name, records.MAX_RECORD_BYTES)
     assert decoder.decode(written) == decoder.decode((STORED / name).read_bytes())
+
+
+def test_a_manifest_of_the_release_names_no_series_in_step():
+    stored, store = (STORED / "manifest.json").read_bytes(), MemoryStore()
+    old = msgspec.json.decode(stored, type=manifests.Manifest)
+    assert b"in_step" not in stored and old.in_step == ()
+    manifests.write_record(store, "manifest.json", replace(old, in_step=IN_STEP))
+    assert manifests.read_record(store, "manifest.json", manifests.Manifest).in_step == IN_STEP

@@ -50,6 +50,7 @@ class SeriesReader:
 
     async def listings(self, series: KeptSeries, *, is_recovery: bool) -> dict[str, SaveListing]:
         """Returns the newest checkpoints by label. For a recovery or a silent rank, also all after a safe one."""
+        self._book.note_listing(series)
         listings: defaultdict[str, SaveListing] = defaultdict(SaveListing)
         groups: dict[str, Group] = {}
         await self._read_trackers(series)  # first, so that no file that they name is missed

@@ -1,4 +1,4 @@
-"""Tests that only replicator/saves/book.py changes the state of the keeper."""
+"""Only replicator/saves/book.py changes the state of the keeper, and it knows the order of the changes."""
 
 import ast
 import dataclasses
@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from fs.checkpoints.records import SeriesRecord
 from replicator.saves.book import KeptSeries, SeriesBook
 from tests.support.harness import REPO_ROOT
 
@@ -96,3 +97,15 @@ def test_only_the_book_changes_series_and_itself() -> None:
 )
 def test_the_check_sees_each_way_to_change_a_field(statement: str) -> None:
     assert changes_in(f"def change():\n    {statement}")
+
+
+def test_the_book_finds_the_series_that_have_changed_since_a_time() -> None:
+    book = SeriesBook(mock.Mock())
+    idle, gone, old, again = (book.add(SeriesRecord(f"{name}/*", True)) for name in "abcd")
+    for at_ns, series in enumerate((again, idle, gone, old, again), 1):
+        series.wake(has_changed=True)
+        series.begin_listing(at_ns)
+        book.note_listing(series)
+    book.note_listing(idle)  # a recovery lists a series that has not changed
+    book.forget(gone)
+    assert list(book.changed_since(3)) == [again, old]
