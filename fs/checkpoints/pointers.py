@@ -6,13 +6,22 @@ Invariants:
 - Absolute paths contain the mountpoint, which differs between nodes. So they are compared from their ends.
 """
 
+import functools
 import itertools
 import posixpath
 import re
 from collections.abc import Callable, Collection
 
 from fs.checkpoints.frameworks import INDEXES, ITERATION_TRACKER
-from fs.checkpoints.names import ASIDE, Group, Lessons, has_temporary, recognise, series_by_stem
+from fs.checkpoints.names import (
+    ASIDE,
+    NAMES_CACHED,
+    Group,
+    Lessons,
+    has_temporary,
+    recognise,
+    series_by_stem,
+)
 from fs.checkpoints.vocabulary import is_log, is_tracker
 from fs.types import NAME_MAX_BYTES
 
@@ -187,6 +196,7 @@ def targets_of(key: str, path: str) -> list[str]:
     return targets
 
 
+@functools.lru_cache(NAMES_CACHED)  # each append to a small file would examine all its words again
 def _lies_in(path: str, group: Group) -> bool:
     if path in (group.name, group.entry) or path.startswith(group.entry + "/"):
         return True
