@@ -44,7 +44,8 @@ def with_ratios(name: str, unit: str, samples: dict[str, list[float]]) -> Row:
 
 
 def write_trace(file: TextIO, sample: stories.Sample) -> None:
-    print(f"== {sample.case}, {sample.system}: {sample.ended_s - sample.began_s:.3f} s", file=file)
+    took_s, stall_s = (at_s - sample.began_s for at_s in (sample.ended_s, sample.returned_s))
+    print(f"== {sample.case}, {sample.system}: {took_s:.3f} s, call {stall_s:.3f} s", file=file)
     for request in sample.log:
         period = (f"{at_s - sample.began_s:7.3f}" for at_s in (request.began_s, request.ended_s))
         facts = request.operation, request.status, request.key, request.size_bytes
