@@ -97,7 +97,8 @@ def until_answered[T](
 ) -> T:
     """Sends a request of a mount's start, and with infinite patience repeats it until it is answered. Blocks.
 
-    It always repeats it a few times if the store is busy, and waits until it knows whether the machine has credentials.
+    It always repeats it a few times if the store is busy or a token is being renewed, and waits until it knows whether
+    the machine has credentials.
     """
     logged_s, repeats = -math.inf, 0
     while True:
@@ -107,13 +108,14 @@ def until_answered[T](
             pass
         except StoreError as error:
             repeats += 1
-            is_busy = is_slow_down(str(error)) or "(HTTP 5" in str(error)
+            text = str(error)
+            is_busy = is_slow_down(text) or "(HTTP 5" in text or "ExpiredToken" in text
             is_patient = patience_s == math.inf or (is_busy and repeats <= START_REPEATS)
             if not (is_patient and is_silence(error)):
                 raise
             if time.monotonic() > logged_s + LOG_EVERY_S:
                 logged_s = time.monotonic()
-                log.warning("the store does not answer, so the start waits: %s", error)
+                log.warning("the store does not answer; trying again: %s", error)
         on_progress()
         trio.run(trio.sleep, START_RETRY_S)
 
