@@ -62,7 +62,7 @@ from fs.storage.directory.shared_logs import SharedLogs, is_mixed
 from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error
 from fs.storage.directory.updated_files import UpdatedFiles
 from fs.storage.long_tail import LongTail
-from fs.storage.object_metadata import foreign_metadata, is_symlink, parse_metadata
+from fs.storage.object_metadata import PREFIX, foreign_metadata, is_symlink, parse_metadata
 from fs.storage.trash import TRASH
 
 
@@ -209,8 +209,9 @@ class DirectoryStore:
                     self._write_copy(fd, info, key, info.meta, expect, info.etag)
                 return etag
             _expect(info.etag, etag)
-            is_unchanged = key.startswith(TRASH) or source.startswith(TRASH)
-            meta = info.meta if is_unchanged else {**foreign_metadata(info.meta), **meta}
+            if key.startswith(TRASH) or source.startswith(TRASH):  # the file stays as it is
+                meta = {PREFIX + "mtime-ns": str(info.modified_ns), **info.meta}
+            meta = {**foreign_metadata(info.meta), **meta}
             if source.endswith("/") and key.endswith("/"):
                 return self._directories.put(key, meta, expect, (fd, source))
             if key.endswith("/") or is_symlink(meta) or is_symlink(info.meta):

@@ -318,6 +318,8 @@ def _kept_in(safety: Safety, name: str = "") -> str:
     """Says in a few words where the least safe file of a row is."""
     if safety.store == "durable":
         return "store"
+    if not safety.files:
+        return "-"
     is_here = safety.here_files == safety.files and not safety.replicas
     nodes = 1 if safety.copies is None else safety.copies
     if not nodes and safety.lost_files and name == ASIDE:

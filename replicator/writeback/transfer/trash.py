@@ -131,8 +131,11 @@ class Trash:
         """Returns the entry of a deleted file. Without *copy*, its object is still under its own key."""
         retention, deleted = self._differences.retention, self._deleted
         group = retention.group_of(row)
-        change = self._differences.at(row.key)
-        is_rotated = retention.is_rotated(row, change.since_ns if change else 0)
+        # The directory of a checkpoint follows its files, which leave before it.
+        below = self._transfer.objects.below(row.key) if group and row.key.endswith("/") else ()
+        file = next((one for one in below if not one.key.endswith("/")), row)
+        change = self._differences.at(file.key)
+        is_rotated = retention.is_rotated(file, change.since_ns if change else 0)
         at_ns = deleted.deleted_ns(row) if is_rotated else deleted.lost_ns(row)
         at_ns = min([at_ns, *(one.deleted_ns for one in self._removals_above(row))])
         return TrashEntry(

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 import stat
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from fs.storage.intents import INTENTS
 from fs.storage.trash import TRASH, trash_folder
 from mount.protocol.errors import Denied
 from replicator.writeback.switching import trashing
+from tests.mount.simulated.test_all_runs import names_of, table
 from tests.replicator.writeback.simulated.trash_stories import (
     ALICE,
     APART_S,
@@ -78,6 +80,7 @@ def test_a_new_publisher_does_not_divide_a_deletion():
         (1032, False),
         (1055, False),
         (2060, True),
+        (3058, False),
     ],
 )
 def test_stories_that_have_found_faults(seed, is_directory):
@@ -107,6 +110,39 @@ def test_a_deleted_run_returns_whole(is_directory):
         assert (empty.uid, stat.S_IMODE(empty.mode)) == (ALICE.uid, 0o750)
         await team.wait()
         assert team.in_trash() == team.keys(INTENTS) == []
+
+    play(story, is_directory=is_directory)
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_restored_run_is_among_the_runs(nodes):
+    async def story(team):
+        await train(team, 1, 2)
+        await rm(team, RUN)
+        await team.wait()
+        await team.node.ask("restore", RUN)
+        await team.cluster.sleep(4)
+        assert names_of((await table(team.node))[0][RUN]) == ["step_2"] * 3
+
+    play(story, nodes=nodes)
+
+
+@STORES
+def test_the_file_of_another_program_returns_as_it_was(is_directory):
+    def add_to(store):
+        if is_directory:
+            Path(os.fsdecode(store._root), "old.txt").write_bytes(b"x")
+        else:
+            store.put("old.txt", b"x", {})
+
+    async def story(team):
+        add_to(team.cluster.store)
+        await team.replace_all()
+        before = await team.files()
+        await rm(team, "old.txt")
+        await team.wait()
+        assert (await team.node.ask("restore", "old.txt")).files == 1
+        assert (await team.files(), team.in_trash()) == (before, [])
 
     play(story, is_directory=is_directory)
 
