@@ -201,12 +201,8 @@ async def _restore_objects(node: Node, deleted: UserTrash, keys: dict[TrashEntry
             await _restore_directory(node, key[:-1])  # other objects lie in it
             del keys[entry]
     await deleted.copy_back(keys, infos)
-    book = node.require_uploads().differences.book
     async for entry, key in in_slices(keys.items()):
-        if (attr := await deleted.look_up(key)) is not None:
-            book.note(
-                node.core.index.node_ids.ino(attr.ino)
-            )  # so that the run has a safe save again
+        attr = await deleted.look_up(key)
         if attr and entry.is_directory and entry.mtime_ns not in (UNKNOWN_MTIME_NS, attr.mtime_ns):
             await node.vfs.setattr(
                 attr.ino, Change(mtime_ns=entry.mtime_ns), Op(attr.uid, attr.gid)

@@ -145,9 +145,10 @@ class UserTrash:
         user = caller.get()
         if user.is_manager:
             return True
-        if entry.uid != user.uid or not is_reachable(self._transfer.index, entry.key):
+        above = [self.former_directory(key, entry) for key in prefixes_above(entry.key)]
+        top = next(filter(None, above), entry)  # another user may have taken its name
+        if entry.uid != user.uid or not is_reachable(self._transfer.index, top.key):
             return False
-        above = (self.former_directory(key, entry) for key in prefixes_above(entry.key))
         root = self._node.vfs.getattr(ROOT_INO)
         attrs = (root._replace(mode=one.mode, uid=one.uid, gid=one.gid) for one in above if one)
         return all(user.may(attr, SEARCH) for attr in attrs)
@@ -294,6 +295,9 @@ class UserTrash:
             await for_each(stage, lambda one: one.run(), REQUESTS)
         for stage in stages:
             await for_each((one.key for one in stage), self._show, REQUESTS)
+        async for key in in_slices(keys.values()):  # the run needs a safe save again
+            if attr := self._transfer.paths.find(key):
+                self._differences.book.note(self._transfer.index.node_ids.ino(attr.ino))
         if isinstance(watch := self._node.store_watch, BucketWatch):
             watch.copies.accept(set(keys.values()))
 

@@ -115,8 +115,12 @@ class DeletedFiles:
     def is_deleted(self, row: StoredObject) -> bool:
         return (seen := self._seen.get(row.key)) is not None and seen.ino == row.ino
 
-    def was_retained(self, row: StoredObject, until_ns: int) -> bool:
+    def was_retained(self, row: StoredObject, group: Group, until_ns: int) -> bool:
         """Returns whether a rule has kept a checkpoint for longer than an `rm -r` of its run would."""
+        if self.has_lost_run(row, group) and (
+            removal := self._directories.get(directory_of(group.entry))
+        ):
+            until_ns = min(until_ns, removal.at_ns)  # the keeper may have held it since
         is_earlier = until_ns - self.deleted_ns(row) > PAUSE_NS
         return is_earlier and self.is_deleted(row) and self._seen[row.key].was_retained
 

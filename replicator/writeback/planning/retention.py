@@ -137,10 +137,9 @@ class Retention:
 
     def is_rotated(self, found: StoredObject, due_ns: int) -> bool:
         """Returns whether a rule keeps an object under its key, or did so until another deletion at *due_ns*."""
-        if self.deleted.was_retained(found, due_ns):
-            return True
-        group = self.group_of(found)
-        return bool(group and self.is_retained(found) and self._is_superseded(found, group))
+        if (group := self.group_of(found)) is None or not self.is_retained(found):
+            return False
+        return self.deleted.was_retained(found, group, due_ns) or self._is_superseded(found, group)
 
     def _is_superseded(self, found: StoredObject, group: Group) -> bool:
         """Returns whether a new mount would show a later checkpoint beside a deleted one."""

@@ -211,6 +211,9 @@ class Story:
             return
         path, files = deletion = found[-1]
         op, node = OWNERS[top], self.team.node
+        later = below(self.rotated, path) if self.retain and "/step_" in path else {}
+        if any(file.mtime_ns > files[key].mtime_ns for key, file in later.items()):
+            return  # a rule may retain a later save under this path, which would return instead
         with contextlib.suppress(CkptfsError):
             await node.ask("restore", path, BOB.uid)
         assert await self.team.files() == self.live, "another user has restored it"
