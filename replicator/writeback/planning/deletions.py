@@ -93,7 +93,10 @@ class EarlyDeletions:
             return False
         if not (row.is_data or book.group_of(row.key)):
             return True  # saving.lock
-        if any(one.habit.deletes_first for one in series.record.checkpoints()):
+        # After a first save, nothing shows yet whether the job deletes before it saves.
+        if any(
+            one.habit.deletes_first or not one.habit.names for one in series.record.checkpoints()
+        ):
             return False
         # The keeper may not have seen the first file of the next save yet.
         for home in series.record.homes:

@@ -75,10 +75,10 @@ def test_a_deleted_checkpoint_stays_deleted(tmp_path, name, is_bucket):
     assert files_after_loss(program, None if is_bucket else tmp_path) == {"run/out.db": b"x"}
 
 
-@pytest.mark.parametrize("sign", ["habit", "next save"])
+@pytest.mark.parametrize("sign", ["habit", "next save", "first save"])
 def test_weights_that_make_room_stay_beside_a_synced_log(sign):
     async def program(cluster, job):
-        for step in 1, 2, 3:
+        for step in [3] if sign == "first save" else [1, 2, 3]:
             if sign == "habit":
                 await job.remove("run/model.pt")
                 await cluster.sleep(1)
