@@ -18,9 +18,11 @@ _OF_RANK = re.compile(r"(GROUP_|PMI_|PET_NODE_|OMPI_COMM_WORLD_)RANK")
 REMOTE_LAUNCHERS = "srun", "ssh", "pdsh", "aprun", "docker"
 SCRIPT_BYTES = 64 << 10
 # In a script, ssh and docker mostly fetch data or send a message. So they count only if they start a training.
+_TRAINING = r"\b(?:(?:torchrun|deepspeed|accelerate)\s|python[0-9.]*\s[^;&|\n]{0,200}?(?:train|torch\.distributed))"
+_IN_ITS_WORDS = r"""(?:\\[\s\S]|"[^"]*"|'[^']*'|[^;&|\n\\"'])*?(?:"[^"]*?|'[^']*?)?"""
 _LAUNCH = re.compile(
-    r"(?:^|[;&|({]|\b(?:do|then|else|if|until|while|exec|time))[ \t]*(srun|pdsh|aprun|(?:ssh|docker)"
-    r"(?=\s(?:\\\n|[^;\n])*?\b(?:python[0-9.]*|torchrun|deepspeed|accelerate)\s))\s",
+    r"(?:^|[;&|({]|\b(?:do|then|else|if|until|while|exec|time))[ \t]*"
+    rf"(srun|pdsh|aprun|(?:ssh|docker)(?=\s{_IN_ITS_WORDS}{_TRAINING}))\s",
     re.MULTILINE,
 )
 # The file PALS_APINFO begins with its version, and has the number of ranks at this offset (pals_header_t.npes).
