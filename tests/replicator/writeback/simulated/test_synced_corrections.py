@@ -129,6 +129,23 @@ def test_corrections_of_several_shards_are_stored(are_at_once):
     run(story, cluster="", has_store=True)
 
 
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="they look like the ranks of a save")
+def test_shards_that_are_copied_in_side_by_side_are_stored():
+    async def story(cluster):
+        node = await cluster.add()
+        await save_by_ranks(ranks := [Process(node) for _ in range(2)], "run/last", 1)
+        for rank in ranks:
+            await rank.exit()
+        await cluster.sleep(100)
+        tools = {f"run/last/__{number}_0.distcp": Process(node) for number in range(2)}
+        files = [await tool.begin(key, b"\2" + WEIGHTS) for key, tool in tools.items()]
+        for tool, fh in zip(tools.values(), files, strict=True):
+            await tool.sync(fh)
+        assert stored_steps(cluster) == {2}
+
+    run(story, cluster="", has_store=True)
+
+
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_copy_gets_cached_attributes_without_a_store(nodes):
     async def story(cluster):
