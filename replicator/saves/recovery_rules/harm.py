@@ -11,7 +11,8 @@ Invariants:
 """
 
 import posixpath
-from collections import Counter, defaultdict
+import re
+from collections import Counter
 from collections.abc import Callable, Container, Mapping
 
 from fs.checkpoints.kinds import LOG, WEIGHTS, kind_of
@@ -20,13 +21,14 @@ from fs.checkpoints.names import is_staged
 from fs.checkpoints.records import SavedFile
 from fs.checkpoints.save import Evidence
 from fs.checkpoints.vocabulary import is_named_like_marker, is_tracker
-from fs.writers.writes import SECOND_NS, Kind, Write, WriterId, role_in_job
+from fs.writers.writes import SECOND_NS, Kind, Write, role_in_job
 from replicator.saves.recovery_rules.comparison import DUE_NS, is_named_like_output
 from replicator.saves.recovery_rules.jobs import WritingJob
 from replicator.saves.recovery_rules.moments import Moment, NoMoment
 from replicator.saves.recovery_rules.partners import are_parts
 
 LEAD_SHARE = 0.1  # of a pause: a deletion that makes room for a save comes this shortly before it
+_NUMBER = re.compile(r"\d+")
 Files = Mapping[str, SavedFile]  # by key
 
 
@@ -100,7 +102,14 @@ class FinalCheck:
         counts = Counter(one.role for one in self._files)
         for write in moment.since(self._undone[0].began_ns, self._undone):
             kind = kind_of(write.key, write.size)
-            if write in undone or kind is LOG or not self._is_intact(write, self._after):
+            # A torn file is an error, as without ckptfs. But a job may choose its step by the name state_5.json.
+            is_new = write.replaced_ns is None and write.key in self._after and not write.is_data
+            is_step = is_new and moment.is_state(write) and bool(_NUMBER.search(write.key))
+            if (
+                write in undone
+                or kind is LOG
+                or not (is_step or self._is_intact(write, self._after))
+            ):
                 continue
             if write.replaced_ns is not None and is_tracker(write.key) and not write.is_data:
                 continue  # the keeper gives `latest` a new text
@@ -109,7 +118,8 @@ class FinalCheck:
             # crash.txt follows all else, and table_5.json is one of the job's results.
             is_single = write.replaced_ns is None and counts[write.role] == 1
             is_report = is_single and write.began_ns > self._undone[-1].began_ns
-            if is_end or kind is WEIGHTS or not is_report:
+            is_part = kind is WEIGHTS or moment.is_state(write) or self._group_of(write.key)
+            if is_end or is_part or not is_report:
                 raise NoMoment(f"the job has finished {write.key} since")
         # The job has deleted buffer_1.pt after a whole buffer_2.pt, or step_1.pt for a torn epoch_1.pt.
         leaving = {one.role for one in self._undone if self._is_intact(one, self._now)}
@@ -138,16 +148,15 @@ class FinalCheck:
                 raise NoMoment(f"the job has finished {write.key} since")
         if decision.save.is_committed is None and not decision.is_loss:
             # Uneven pauses can put the border between two undeclared saves anywhere.
-            if change := self._repetition():
+            if change := self._repeated_end() or self._rewritten_part():
                 raise NoMoment(f"{change.key} shows that a complete save would be undone too")
             if change := self._staying_part():
                 raise NoMoment(f"{change.key} may belong to that save, and would stay")
 
-    def _repetition(self) -> Write | None:
-        """Returns an undone file which shows that its process has finished some weights, and has begun to save again.
+    def _repeated_end(self) -> Write | None:
+        """Returns an undone file that has ended a save, since its process has then begun to save again.
 
-        That is `latest` in "b/model.pt, latest, half of a/model.pt", the file with which the save before has ended too,
-        or the second version of a new state_4.json.
+        That is `latest` in "b/model.pt, latest, half of a/model.pt", or the file that has ended the save before too.
         """
         moment, decision, undone = self._moment, self._decision, set(self._decision.writes)
         files = [one for one in self._files if not moment.is_by_product(one)]
@@ -155,26 +164,37 @@ class FinalCheck:
         kept = {one for save in earlier for one in save.writes}
         ends = {one.writer: one.key for one in files if one in kept}
         last = undone.union(*(save.writes for save in self._job.saves)) - kept
-        own = [one for one in files if one in last]
         # Under its temporary name, half of a/model.pt is in no save.
-        staged = (one for one in self._writes if one.is_data and is_staged(one.key))
-        begun = [*filter(moment.is_weights, own), *staged]
-        saved, created = defaultdict[WriterId, set[str]](set), set[str]()
-        for write in own:
-            names = saved[write.writer]  # of its finished weights
-            if write in undone and write.key in created and names:
-                return write
-            if write.is_open or (write.key == decision.key and write.replaced_ns is not None):
+        last.update(one for one in self._writes if one.is_data and is_staged(one.key))
+        for end in (one for one in files if one in undone and not one.is_open):
+            is_usual = end.key == ends.get(end.writer) and end.key != decision.key
+            if not (is_usual or (is_tracker(end.key) and not end.is_data)):
                 continue
-            created |= {write.key} if write.replaced_ns is None else set()
-            names |= {posixpath.basename(write.key)} if moment.is_weights(write) else set()
-            is_end = write.key == ends.get(write.writer)
-            is_pointer = is_tracker(write.key) and not write.is_data
-            if write in undone and names and (is_end or is_pointer):
-                later = (one for one in begun if one.began_ns >= write.ended_ns)
-                later = (one for one in later if one.writer == write.writer)
-                if any(is_end or posixpath.basename(one.key) in names for one in later):
-                    return write
+            own = [
+                one for one in last if one.writer == end.writer and not moment.is_by_product(one)
+            ]
+            before = [one for one in own if one.began_ns <= end.began_ns and not one.is_open]
+            names = {posixpath.basename(one.key) for one in before if one is not end}
+            later = (one for one in own if one.began_ns >= end.ended_ns and one is not end)
+            if any(map(moment.is_weights, before)) and any(
+                (is_usual and one.is_data) or posixpath.basename(one.key) in names for one in later
+            ):
+                return end
+        return None
+
+    def _rewritten_part(self) -> Write | None:
+        """Returns a file of step_4/ that the job has written a second time, if new weights of that step would leave."""
+        undone, written, steps = set(self._decision.writes), set[str](), set[str]()
+        for write in (one for one in self._files if not self._moment.is_by_product(one)):
+            step = "".join(_NUMBER.findall(write.key)[:1])
+            if write.key in written and step in steps:
+                return write
+            written.add(write.key)
+            is_new = (
+                write.replaced_ns is None and not write.is_open and write.key != self._decision.key
+            )
+            if step and is_new and write in undone and self._moment.is_weights(write):
+                steps.add(step)
         return None
 
     def _staying_part(self) -> Write | None:

@@ -231,7 +231,14 @@ class Moment:
         """Returns the files that were begun after a time. A thread may finish an earlier save meanwhile."""
         begun = (one for one in self._job.saves if one.began_ns < at_ns)
         earlier = (one for one in begun if one.large and set(undone).isdisjoint(one.large))
-        finishing = {write for save in earlier for write in save.own}
+        finishing: set[Write] = set()
+        for save in earlier:
+            # state_epoch_5.json finishes no step_4.pt.
+            steps = set[str]().union(*(numbers_in(one.key) for one in save.large))
+            for write in save.own:
+                is_part = self.group_of(write.key) or self.is_state(write)
+                numbers = numbers_in(write.key) if is_part and steps else set()
+                finishing |= set() if numbers and numbers.isdisjoint(steps) else {write}
         finishing.update(self.staying.values())
         return [
             write

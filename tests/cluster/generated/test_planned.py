@@ -120,7 +120,17 @@ MENDED = {
     "the last deletion of a trial is undone": ("trials", 6010, 30),
     "a trial gets an older save back while it deletes its last": ("trials", 1064, 109),
     "the pointer of a first slot goes back": ("uneven", 1090, 34),
+    "a slot goes back with the torn state of the next": ("uneven", 8350, 46),
+    "a slot goes back with its link": ("uneven", 8494, 92),
+    "half of a save that is written again leaves": ("rewritten", 8010, 36),
+    "the other ranks of such a save leave": ("rewritten", 8468, 47),
+    "such a save leaves under its temporary names": ("rewritten", 8376, 151),
     "a late state goes back after a first save": ("early-state", 6047, 11),
+}
+# Kills whose recovery still does harm. Each leaves a state that has existed, so the final check accepts it.
+KNOWN_FAULTS = {
+    "the early state of a second save stays beside the first": ("uneven", 8306, 16),
+    "an open, empty marker takes a job back by several saves": ("two-kinds", 8320, 53),
 }
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
@@ -202,9 +212,20 @@ def test_a_finished_deletion_stays_although_the_job_usually_deletes_first(kind, 
     assert record.recovered(record.decision(job.script.fails_at_s))[0] is None
 
 
-def test_a_new_state_file_never_stays_beside_the_save_before():
-    """The job has resumed, so its record has no earlier state_2500.json that would show a part of a save."""
-    assert set(KilledJob("resized", 5007).faults(120)) <= {NO_RESUME}
+@pytest.mark.xfail(reason="it is not mended", strict=True, raises=AssertionError)
+@pytest.mark.parametrize("name", KNOWN_FAULTS)
+def test_a_rare_kill_does_no_harm(name):
+    kind, seed, done = KNOWN_FAULTS[name]
+    assert set(KilledJob(kind, seed).faults(done)) <= {NO_RESUME}
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed", "done"),
+    [("resized", 5007, 120), ("two-kinds", 8041, 49), ("two-kinds", 8179, 30)],
+)
+def test_a_new_state_file_never_stays_beside_the_save_before(kind, seed, done):
+    """No earlier save of the record has a file like it."""
+    assert set(KilledJob(kind, seed).faults(done)) <= {NO_RESUME}
 
 
 def test_a_lock_named_like_state_does_not_return_after_the_first_save():
