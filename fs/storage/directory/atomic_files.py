@@ -221,17 +221,24 @@ class AtomicFiles:
         )
         return etag
 
-    def publish(self, temporary: bytes, key: str, expect: str | None, source: str = "") -> None:
+    def publish(
+        self,
+        temporary: bytes,
+        key: str,
+        expect: str | None,
+        source: str = "",
+        sync: Callable[[bytes], None] = sync_parent,
+    ) -> None:
         """Makes a finished file the object *key*. *source*: the key that it is a copy of."""
         try:
-            self._rename(temporary, key, expect, source)
+            self._rename(temporary, key, expect, source, sync)
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
             # the key is on another filesystem than the hidden folder, or has another project quota
             with self._directories.staged_beside(key) as path:
                 self._duplicate(temporary, path, key, is_copy=bool(source))
-                self._rename(path, key, expect, source)
+                self._rename(path, key, expect, source, sync)
 
     def _duplicate(self, finished: bytes, path: bytes, key: str, *, is_copy: bool) -> None:
         """Copies a finished file or symlink, with its ETag."""
@@ -249,7 +256,14 @@ class AtomicFiles:
             self.finish(fd, path, key, recorded.meta, recorded.etag, model)
             os.fsync(fd)
 
-    def _rename(self, temporary: bytes, key: str, expect: str | None, source: str) -> None:
+    def _rename(
+        self,
+        temporary: bytes,
+        key: str,
+        expect: str | None,
+        source: str,
+        sync: Callable[[bytes], None],
+    ) -> None:
         version = version_of(os.lstat(temporary))
         for attempts_left in reversed(range(PUBLISH_ATTEMPTS)):
             with contextlib.ExitStack() as stack:
@@ -275,7 +289,7 @@ class AtomicFiles:
                         continue
                     raise
                 if key != OWNER_KEY:  # which is soon written again
-                    sync_parent(path)
+                    sync(path)
                 if before is not None:
                     self._attributes.forget(key, *{version_of(before)} - {version})
                 return

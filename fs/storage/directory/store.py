@@ -59,7 +59,8 @@ from fs.storage.directory.parts import MultipartFiles
 from fs.storage.directory.permissions import apply_changes
 from fs.storage.directory.renames import Renames
 from fs.storage.directory.shared_logs import SharedLogs, is_mixed
-from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error
+from fs.storage.directory.shared_syncs import SharedSyncs
+from fs.storage.directory.tree import MISSING, PATH_MAX_BYTES, Tree, descriptor, os_error, parent_of
 from fs.storage.directory.updated_files import UpdatedFiles
 from fs.storage.long_tail import LongTail
 from fs.storage.object_metadata import PREFIX, foreign_metadata, is_symlink, parse_metadata
@@ -87,6 +88,7 @@ class DirectoryStore:
         self._uploads = MultipartFiles(tree, self._directories)
         self._outside = OutsideChanges(tree, attributes)
         self._shared_logs = SharedLogs(attributes)
+        self._syncs = SharedSyncs()
         self._listing = DirectoryListing(tree, attributes)
         self.earlier = attributes.earlier
         self.limits = Limits(
@@ -382,10 +384,13 @@ class DirectoryStore:
         expect: str | None = None,
     ) -> str:
         with self._errors("completing the upload of", key, upload_id):
-            with self._uploads.whole_file(key, upload_id, parts) as (fd, temporary, meta):
+            with (
+                self._syncs.expecting(parent_of(to)) as sync,
+                self._uploads.whole_file(key, upload_id, parts) as (fd, temporary, meta),
+            ):
                 # the parts are synced, and the attributes become durable with the name
                 etag = self._files.finish(fd, temporary, to, meta)
-                self._files.publish(temporary, to, expect)
+                self._files.publish(temporary, to, expect, sync=sync)
             self._uploads.remove(key, upload_id)
             return etag
 
