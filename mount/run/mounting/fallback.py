@@ -21,7 +21,6 @@ from fs.errors import CkptfsError
 from fs.safety_times import CLAIM_S
 from fs.storage.boards import DirectoryBoard
 from fs.storage.owner import Owner
-from fs.storage.ownership import Ownership
 from fs.storage.process import Process
 from mount import lifecycle
 from mount.config.loader import LoadedSettings
@@ -87,6 +86,8 @@ def _follow_last_owner(mount: JobMount, directory: Path, own_places: Collection[
     assert mount.claim is not None
     if mount.takes_over:
         return
+    from fs.storage.ownership import Ownership  # slow to import
+
     me = Owner("", "", Process.of(os.getpid()))
     patiently(Ownership(mount.claim.store, me).require_no_nesting)
     if not (last := patiently(partial(mount.claim.await_predecessor, own_places, "", {})).id):
