@@ -70,6 +70,8 @@ def test_each_module_that_the_release_starts_has_a_main(previous):
     assert "mount.daemon.worker" in names
     # Only a `ckptfs mount` of 0.9.0 starts it, and that is unmounted for this upgrade (docs/changelog.md).
     names.discard("mount.cli.remount")
+    # A mount or a job of 0.9.0 starts its agent from the old installation, which stays until both have ended.
+    names.discard("mount.daemon.bootstrap.agent")
     # Only the removed modes of `ckptfs bench` start these.
     names = {name for name in names if not name.startswith("mount.bench.mounts.")}
     for name in names:

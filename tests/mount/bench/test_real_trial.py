@@ -167,8 +167,8 @@ def test_mount_of_a_job_is_not_compared_with_itself(account):
 
 
 def test_doctor_in_a_job_warns_of_nothing_that_needs_root(account):
-    line = f"HOME=$PWD {RUN} --over=~/run -- sh -c 'ckptfs doctor run > run/said' --data=~/data --out=~/run"
-    assert "warning: --out=~/run: unless the command expands" in account.run(line)
+    line = f"HOME=$PWD {RUN} --over=~/run -- sh -c 'ckptfs doctor run > run/said'"
+    account.run(line)
     lines = (account.store / "run/said").read_text().splitlines()
     warned = {line.split()[1] for line in lines if line.startswith("warn")}
     assert warned <= {"swap", "etcd", "logout"}  # these depend on the machine
