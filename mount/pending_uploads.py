@@ -174,7 +174,7 @@ def _unreplicated(
 
 
 def _missing_objects(run: RunDir, index: Index, objects: ObjectTable) -> dict[str, UnsavedReport]:
-    """Finds files in memory whose objects were deleted or replaced. The next mount follows a deletion."""
+    """Finds files in memory whose objects are missing from the store, and lets the next mount upload them again."""
     settings = active.read(run).settings
     store = open_store(settings.durable, S3Options(**settings.s3))
     known = [
@@ -198,8 +198,11 @@ def _missing_objects(run: RunDir, index: Index, objects: ObjectTable) -> dict[st
                     reason = "object replaced by another program"
                     with index.transaction():
                         objects.mark_replaced(found)
-                        objects.drop(key)
-                        query = "INSERT OR IGNORE INTO changed VALUES(?,?,0,0)"
-                        index.db.execute(query, (found.ino, found.at_ns))
                 missing[key] = UnsavedReport(key, found.size, found.at_ns, "local", reason)
+    with index.transaction():
+        for found in known:
+            if found.key in missing:
+                objects.drop(found.key)
+                query = "INSERT OR IGNORE INTO changed VALUES(?,?,0,0)"
+                index.db.execute(query, (found.ino, found.at_ns))
     return missing

@@ -116,6 +116,7 @@ class Ownership:
         self._generation: Generation | None = None  # in which this node was last elected
         self._is_due = trio.Event()
         self.created_s = time.monotonic()
+        self.missed_ns = 0  # when this owner has last found its record missing
         self.inherited: list[str] = []  # warnings about files that the last owner has left
         # a release waits for a renewal, and a second release for the first: the process exits after it
         self._writing = trio.Lock()
@@ -282,6 +283,8 @@ class Ownership:
         owner, etag = read_record(self._store, prefix)
         if not prefix:
             self._silence.look(etag, time.monotonic())
+            if owner is None and self._is_owner:
+                self.missed_ns = time.time_ns()
             if owner is not None and owner.id in self._earlier_ids:
                 owner = msgspec.structs.replace(owner, id=self._me.id)
         return owner, etag

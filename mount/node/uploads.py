@@ -160,17 +160,13 @@ class Uploads:
     def is_changing(self, key: str) -> bool:
         return self.differences.is_changing(key)
 
-    async def follows(self, stored: StoredObject, *, is_deleted: bool, is_evicted: bool) -> bool:
+    async def follows(self, stored: StoredObject) -> bool:
         directory = as_directory(self.transfer.store)
         if directory is None:
             return False
-        version = self._core.index.version_id(stored.ino, stored.version)
-        is_kept = self.schedule.book.is_kept(version)
-        # A lost part of the safe checkpoint keeps its name, or the rest would look complete.
-        store_wins = directory.is_covered or (is_deleted and not (is_kept and is_evicted))
-        if store_wins and self.transfer.commits and not self.transfer.may_commit():
+        if directory.is_covered and self.transfer.commits and not self.transfer.may_commit():
             return True  # the elected node follows it; a report would make the old version return
-        if store_wins and self.arrivals is not None and self.transfer.may_commit():
+        if directory.is_covered and self.arrivals is not None and self.transfer.may_commit():
             with contextlib.suppress(CkptfsError):
                 # a reader must not make a file of the job return, but `tail -f` keeps Slurm's output
                 await self.arrivals.follow(stored.key, stored, is_needed=not is_plain(stored.etag))
@@ -182,8 +178,9 @@ class Uploads:
         if not is_plain(stored.etag):
             return False
         # a missing part of a checkpoint must not count as durable, not even until the next poll
+        version = self._core.index.version_id(stored.ino, stored.version)
         is_saved = kind_of(stored.key, in_save=bool(self.schedule.place(stored.key)[1])) in OF_SAVE
-        return not (is_saved or is_kept)
+        return not (is_saved or self.schedule.book.is_kept(version))
 
     async def look_up(self, inos: Sequence[int]) -> None:
         if self._locations is not None:

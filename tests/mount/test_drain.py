@@ -301,7 +301,7 @@ def test_discard_after_crash_names_open_files(make_mount: MakeMount, disk: Disk)
             os.close(held)
 
 
-def test_a_name_that_is_deleted_in_the_store_goes_alone(make_mount: MakeMount, disk: Disk) -> None:
+def test_missing_object_is_copied_from_another_name(make_mount: MakeMount, disk: Disk) -> None:
     mount = durable_mount(make_mount, disk)
     (mount.path / "f").write_bytes(b"data")
     os.link(mount.path / "f", mount.path / "link")
@@ -309,12 +309,11 @@ def test_a_name_that_is_deleted_in_the_store_goes_alone(make_mount: MakeMount, d
     mount.cli("evict", str(mount.path / "f"))
     (disk.path / "f").unlink()
     mount.cli("wait", str(mount.path))
-    assert not (disk.path / "f").exists() and not (mount.path / "f").exists()
-    assert (mount.path / "link").read_bytes() == b"data"
+    assert (disk.path / "f").read_bytes() == b"data"
 
 
-def test_no_eviction_or_unmount_undoes_a_deletion(make_mount: MakeMount, disk: Disk) -> None:
-    """But --discard erases no file whose deletion the mount has not seen."""
+def test_no_data_loss_if_objects_are_deleted(make_mount: MakeMount, disk: Disk) -> None:
+    """Neither by eviction under memory pressure, nor by --discard."""
     mount = durable_mount(make_mount, disk, size="64MiB")
     data = {f"f{number}": os.urandom(4 << 20) for number in range(10)}
     for name, each in data.items():
@@ -324,20 +323,23 @@ def test_no_eviction_or_unmount_undoes_a_deletion(make_mount: MakeMount, disk: D
         name for name in data if os.getxattr(mount.path / name, "user.ckptfs.state") == b"durable"
     ]
     assert len(in_memory) > 5
-    for name in in_memory[:-1]:
+    for name in in_memory:
         (disk.path / name).unlink()
-        del data[name]
     for number in range(10):
         (mount.path / f"more{number}").write_bytes(bytes(4 << 20))
+    for name, each in data.items():
+        assert (mount.path / name).read_bytes() == each
     for number in range(10):
-        (mount.path / f"more{number}").unlink()
+        (mount.path / f"more{number}").unlink()  # frees memory, so that f0 stays there
+    os.link(mount.path / "f0", mount.path / "another name")  # which has its own object
     mount.cli("wait", str(mount.path))
-    for top in (mount.path, disk.path):
-        assert {path.name: path.read_bytes() for path in top.glob("f*")} == data
+    mount.cli("prefetch", str(mount.path / "f0"))
     mount.umount(discard=False)
-    (disk.path / (last := in_memory[-1])).unlink()
+    (disk.path / "f0").unlink()  # a running mount could notice this, and upload the file again
     done = mount.cli("umount", mount.name, "--discard", check=False)
-    assert done.returncode == 6 and f"(the first: {last})" in done.stderr
+    assert done.returncode == 6 and "(the first: f0)" in done.stderr
     mount.mount(size="64MiB", extra_args=disk.option)
+    mount.cli("wait", str(mount.path))
+    (disk.path / "f0").unlink()
     mount.umount()
-    assert not (disk.path / last).exists()
+    assert (disk.path / "f0").read_bytes() == data["f0"]

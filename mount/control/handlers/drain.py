@@ -248,12 +248,15 @@ async def _drain_for(
         # `ckptfs run` waits for the job's etcd, and recovers its quorum
         drain = _to_other_nodes if node.core.resources.is_job else _hand_over_or_rescue
         return await drain(node, cluster, request, before_exit, timeout_s)
+    is_exit = before_exit is not None
     if node.uploads is not None:
-        return await _to_store(node, timeout_s, job, confirm=request.confirm)
+        return await _to_store(node, timeout_s, job, confirm=request.confirm, is_exit=is_exit)
     return DrainAnswer()
 
 
-async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) -> DrainAnswer:
+async def _to_store(
+    node: Node, timeout_s: float, job: Job, *, confirm: bool, is_exit: bool
+) -> DrainAnswer:
     """Uploads everything that rules allow, without the delays that they ask for."""
     uploads = node.require_uploads()
     job.report(partial(store_progress, node))
@@ -261,6 +264,10 @@ async def _to_store(node: Node, timeout_s: float, job: Job, *, confirm: bool) ->
     deadline_s = trio.current_time() + timeout_s
     drained = await upload_until(uploads, deadline_s)
     if drained and confirm and await _find_missing(node, node.core.objects.all, deadline_s):
+        drained = await upload_until(uploads, deadline_s)
+    elif drained and is_exit:
+        with trio.move_on_at(deadline_s):  # RAM may have the last copy of a deleted object
+            await node.copies.confirm_checkpoints(b"")
         drained = await upload_until(uploads, deadline_s)
     answer = await summarize_unsaved(node, "", DrainAnswer)
     answer.skipped_files = uploads.differences.skipped_files

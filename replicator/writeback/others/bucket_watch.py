@@ -4,8 +4,9 @@ Invariants:
 - A listing is only a hint. A name changes after a HEAD request for its object.
 - replicator.writeback.others.object_check decides first about a known object. A name follows a replaced object only if
   the mount has no version of its own to keep.
-- A deleted object loses its name, also if a node has the file. But a part of a safe checkpoint that no node has keeps
-  its name, and so does such a shard of any other that ckptfs has saved. Without them, the rest would look complete.
+- A deleted object loses its name, also if a node has the file. But a safe checkpoint that has lost a part keeps its
+  names, and so does a lost shard of any other that ckptfs has saved. Without them, the rest would look complete. Such a
+  part is uploaded again if a node has it, and so are all files of a bucket that has lost ckptfs's own records.
 - An idle mount lists 1 + IDLE_LISTINGS pages in each pass, whatever the size of the bucket.
 """
 
@@ -23,8 +24,9 @@ from fs.checkpoints.completeness import role_of
 from fs.checkpoints.pointers import is_index
 from fs.errors import CkptfsError, FsError
 from fs.metadata.object_table import StoredObject
-from fs.storage.base import ABSENT, ListedObject, StoreRefused
+from fs.storage.base import ABSENT, OWNER_KEY, ListedObject, StoreRefused
 from fs.storage.directory.tree import parent_of
+from fs.storage.manifests import manifest_key
 from fs.storage.nested_stores import prefixes_above
 from fs.storage.ownership import Ownership
 from fs.threads import for_each, in_slices, run_in_thread
@@ -40,6 +42,7 @@ from replicator.writeback.others.object_check import OBJECTS_AT_ONCE, CheckResul
 from replicator.writeback.others.store_watch import INTERVAL_S, WATCHED
 from replicator.writeback.others.unfinished_copies import UnfinishedCopies
 from replicator.writeback.publisher import Publisher
+from replicator.writeback.transfer.proof import head_or_none
 
 log = logging.getLogger("ckptfs.discovery")
 
@@ -85,6 +88,7 @@ class BucketWatch:
         self._wide: dict[str, str] = {}  # trees beyond one page -> the last listed entry
         self._failed: dict[tuple[str, str], tuple[float, float]] = {}  # -> next attempt, pause
         self._was_full = False
+        self._emptied_ns = 0  # when the bucket was last seen to lack the records of ckptfs
         self._changing = trio.CapacityLimiter(CHANGES_AT_ONCE)
 
     async def run(self) -> None:
@@ -138,7 +142,7 @@ class BucketWatch:
         if missing := [row for row in rows if row.key in checked.missing]:
             with contextlib.suppress(CkptfsError, FsError):
                 for prefix in sorted({parent_of(row.key) for row in missing}):
-                    if any(map(self._check.is_only_in_mount, self._check.lacking(prefix[:-1]))):
+                    if any(map(self._check.may_repair, self._check.lacking(prefix[:-1]))):
                         self._require_term()
                         await self._compare_directory(prefix)
             left = [row for row in missing if self._transfer.objects.get(row.key) == row]
@@ -183,7 +187,7 @@ class BucketWatch:
         found = (
             row.key
             for row in self._check.lacking("")
-            if row.is_foreign or self._check.is_only_in_mount(row)
+            if row.is_foreign or self._check.may_repair(row)
         )
         chosen += list({parent_of(key) for key in found if (key, ABSENT) not in self._failed})[:1]
         now_s = trio.current_time()
@@ -264,8 +268,10 @@ class BucketWatch:
         changes = [
             change
             async for change in in_slices(await self._comparison.changes(listing))
-            if self._failed.get(change.id, (now_s,))[0] <= now_s and not self._keeps_name(change)
+            if self._failed.get(change.id, (now_s,))[0] <= now_s
+            and (self._may_repair(change) or not self._keeps_name(change))
         ]
+        missed_before = set(filter(self._may_repair, changes))
         await self._unshown.note(listing)
         self._has_listed = True
         self._require_term()
@@ -275,6 +281,7 @@ class BucketWatch:
             self._busy.add(name)
         files = (change.row for change in changes if not change.key.endswith("/"))
         await self._check.check(list(filter(None, files)), repairs=False)
+        await self._repair(changes, missed_before)
         # A retained object has no name that could follow its deletion. This drops its record.
         missing = (change.row for change in changes if change.listed is None)
         await self._check.check([row for row in missing if row and self._is_retained(row)])
@@ -306,6 +313,31 @@ class BucketWatch:
             return False
         return not self._book.is_kept(self._transfer.index.version_id(row.ino, row.version))
 
+    def _may_repair(self, change: ListedChange) -> bool:
+        return change.listed is None and bool(change.row and self._check.may_repair(change.row))
+
+    async def _repair(self, changes: list[ListedChange], missed_before: set[ListedChange]) -> None:
+        """Uploads those deleted objects again whose names must stay. Raises StoreError."""
+        if not (deleted := list(filter(self._may_repair, changes))):
+            return
+        series = (one.record for one in self._book.series.values() if one.record.store.safe)
+        records = OWNER_KEY, *(manifest_key(one.name) for one in itertools.islice(series, 1))
+        head = partial(head_or_none, self._transfer.store)
+        if not await run_in_thread(lambda: all(map(head, records)), abandon_on_cancel=True):
+            self._emptied_ns = time.time_ns()
+        emptied_ns = max(self._emptied_ns, self._ownership.missed_ns)
+        rows = [
+            change.row
+            for change in deleted
+            if change.row
+            # `aws s3 rm --recursive` has until the next pass for the rest of a checkpoint
+            and (
+                change.row.at_ns < emptied_ns
+                or (change in missed_before and self._keeps_name(change))
+            )
+        ]
+        await self._check.check(rows)
+
     def _has_entries(self, key: str) -> bool:
         return key.endswith("/") and self._transfer.objects.has_entries(key)
 
@@ -330,7 +362,7 @@ class BucketWatch:
             if self._has_entries(key):
                 # A rule has expired only the object of the directory, which has its owner and mode.
                 # At the first look, it may also be the first one of a recursive deletion.
-                repairs = self._check.is_only_in_mount(row)
+                repairs = self._check.may_repair(row)
                 await self._check.check([] if row.is_foreign else [row], repairs=repairs)
             elif listed is not None and listed.etag == row.etag and row.is_relinked(listed):
                 await self._arrivals.follow(key, row, is_needed=True)
@@ -352,8 +384,6 @@ class BucketWatch:
         """Returns whether a lost file stays, because only its name shows that a checkpoint of ckptfs lacks it."""
         row = change.row
         if row is None or change.listed is not None or row.is_foreign or not self._check.lacks(row):
-            return False
-        if self._check.is_only_in_mount(row):
             return False
         version = self._transfer.index.version_id(row.ino, row.version)
         series = self._book.series_of(row.key) if self._book.is_kept(version) else None

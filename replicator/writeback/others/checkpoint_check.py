@@ -151,6 +151,7 @@ class CheckpointCheck:
                     return False
                 if not (checked.missing or any(map(self._check.lacks, batch))):
                     break  # otherwise `latest` may choose an older checkpoint
+        await self._repair(path)  # an unmount does not wait for the watch
         await self._wait_for_start()
         await self._check_manifests(await self._manifests_near(path))
         return True
@@ -173,6 +174,14 @@ class CheckpointCheck:
             filter(None, (one.record.store.safe for one in series)), key=lambda save: -save.saved_ns
         )
         return saves[:MAX_SERIES]
+
+    async def _repair(self, path: str) -> None:
+        """Uploads the missed parts of those safe checkpoints again of which the bucket still has weights."""
+        for save in self._safe_saves(path) if self._check.has_missed else ():
+            objects_of = self._targets.objects_of
+            rows = [row async for file in in_slices(save.files) for row in objects_of(file)]
+            if any(row.is_data and not self._check.lacks(row) for row in rows):
+                await self._check.check(sorted(filter(self._check.may_repair, rows)))
 
     async def _safe_objects(self, path: str) -> list[StoredObject]:
         files = (file for save in self._safe_saves(path) for file in (*save.files, *save.pointers))

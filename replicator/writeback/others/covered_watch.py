@@ -132,6 +132,11 @@ class CoveredWatch(StoreWatch):
         self._due[key.removesuffix("/")] = None
         return False
 
+    async def _report(self, row: StoredObject) -> None:
+        rows = list(self._transfer.objects.below(row.key)) if row.key.endswith("/") else [row]
+        for changed in reversed(rows):  # the files of a removed directory before itself
+            await super()._report(changed)
+
     async def _examine_unknown(self, path: str) -> list[str]:
         parent = parent_of(path)
         if path.endswith("/") or (parent and not self._transfer.objects.get(parent)):

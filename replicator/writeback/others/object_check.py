@@ -1,11 +1,11 @@
-"""Checks that the object store still has the uploaded objects.
+"""Checks that the object store still has the uploaded objects, and uploads missing ones again.
 
 Invariants:
 - An object is present if its ETag, or its size and checksums, are the recorded ones.
 - An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
   uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted.
-- A file that another program has deleted in the store is not uploaded again. It loses its name: in a directory at
-  once, and in a bucket through replicator.writeback.others.bucket_watch.
+- If a program deletes its own object from a bucket, that is never undone. About the deletion of another,
+  replicator.writeback.others.bucket_watch decides.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
 - The last copy in RAM is evicted only after the store has confirmed the object. If the store does not answer, the
   record in the metadata database is enough, so that writers never wait for the network.
@@ -144,7 +144,7 @@ class StoreActivity(Protocol):
     def is_changing(self, key: str) -> bool:
         """Returns whether a change of a key is in progress, which makes the store's answer meaningless."""
 
-    async def follows(self, stored: StoredObject, *, is_deleted: bool, is_evicted: bool) -> bool:
+    async def follows(self, stored: StoredObject) -> bool:
         """Returns whether the mount takes over that another program has changed or deleted an object."""
 
     async def look_up(self, inos: Sequence[int]) -> None:
@@ -177,9 +177,9 @@ class ObjectCheck:
     async def check(
         self, objects: Collection[StoredObject], *, repairs: bool = True
     ) -> CheckResult:
-        """Checks objects in the store.
+        """Checks objects in the store. Missing ones are uploaded again if a node has their contents.
 
-        *repairs*: a bucket gets the missing object of a directory back, and one without a name loses its record.
+        Without *repairs*, an object that a bucket lacks only ceases to count as uploaded.
         """
         checked = CheckResult(set(), {})
         wanted = [
@@ -216,8 +216,7 @@ class ObjectCheck:
         *,
         repairs: bool,
     ) -> None:
-        """Adds an answer of `find_changed` to *checked*, and corrects the record of the object."""
-        is_deleted = isinstance(answer, ObjectMissing)
+        """Adds an answer of `find_changed` to *checked*, and uploads the object again if it is missing."""
         if answer is None:
             self._lost.pop(found.key, None)
             self._outdated.pop(found.key, None)
@@ -226,11 +225,8 @@ class ObjectCheck:
         elif isinstance(answer, ObjectInfo) and has_same_contents(self._objects, found, answer):
             self._lost.pop(found.key, None)
             self._records.renew(found._replace(etag=answer.etag))
-        elif isinstance(answer, ObjectInfo | ObjectMissing) and await self._activity.follows(
-            found, is_deleted=is_deleted, is_evicted=self._is_evicted(found)
-        ):
-            if is_deleted and self._objects.get(found.key) is None:
-                checked.missing.add(found.key)  # a wait for that file must fail
+        elif isinstance(answer, ObjectInfo | ObjectMissing) and await self._activity.follows(found):
+            return  # a user has removed STOP, which must not return
         elif self._is_outdated(found, answer):
             self._outdated[found.key] = found
         elif isinstance(answer, ObjectInfo | ObjectMissing):
@@ -238,10 +234,10 @@ class ObjectCheck:
                 with self._transfer.index.transaction():
                     self._objects.mark_replaced(found)
             checked.missing.add(found.key)
-            is_left_to_watch = self._is_bucket and (not repairs or self._has_name(found))
-            if self._is_theirs(found):
+            is_deleted = self._is_bucket and isinstance(answer, ObjectMissing)
+            if self._is_theirs(found) or await self._is_remainder(found):
                 self._lost[found.key] = found  # until its name goes
-            elif is_deleted and is_left_to_watch and not self._is_evicted(found):
+            elif is_deleted and not repairs and not self._is_evicted(found):
                 if self._records.is_publisher():
                     self._outdated[found.key] = found
             else:
@@ -275,11 +271,31 @@ class ObjectCheck:
         """Returns whether a file or a symlink shows an object that another program has put into a bucket."""
         return self._is_bucket and found.is_foreign and self._has_name(found)
 
+    async def _is_remainder(self, found: StoredObject) -> bool:
+        """Returns whether a file is a small one of a checkpoint whose weights neither a bucket nor a node has.
+
+        If trainer_state.json returned alone, the job would try to resume from it.
+        """
+        group = recognise(found.key) if self._is_bucket and self._is_named_file(found) else None
+        if group is None or found.is_data:
+            return False
+        rows = itertools.islice(self._objects.below(group.entry + "/"), OBJECTS_AT_ONCE)
+        weights = [row for row in rows if row.is_data]
+        await self._activity.look_up([row.ino for row in weights])
+        if not (weights and self._records.is_publisher() and all(map(self._is_evicted, weights))):
+            return False
+        asked = [row for row in weights if not self.lacks(row)][:MAX_HEAD_REQUESTS]
+        answers = await run_in_thread(find_changed, self._store, asked, abandon_on_cancel=True)
+        return all(isinstance(answers.get(row.key), ObjectMissing) for row in asked)
+
     def _is_evicted(self, found: StoredObject) -> bool:
         """Returns whether no live node has a regular file."""
         attr, remote = self._transfer.index.attr(found.ino), self._transfer.remote
         is_evicted = attr is not None and stat.S_ISREG(attr.mode) and not attr.cached
         return is_evicted and (remote is None or not remote.has(found.ino))
+
+    def _is_named_file(self, found: StoredObject) -> bool:
+        return stat.S_ISREG(found.mode) and self._has_name(found)
 
     def _has_name(self, found: StoredObject) -> bool:
         """Returns whether the mount has a file or a symlink for an object."""
@@ -323,8 +339,8 @@ class ObjectCheck:
         checked = filter(None, (self._lost.get(stored.key), self._outdated.get(stored.key)))
         return any((one.ino, one.etag) == (stored.ino, stored.etag) for one in checked)
 
-    def is_only_in_mount(self, stored: StoredObject) -> bool:
-        """Returns whether a check has missed an object of ckptfs in a bucket, and a node still has its file."""
+    def may_repair(self, stored: StoredObject) -> bool:
+        """Returns whether a check without repairs has missed an object of ckptfs that a node has."""
         return self._outdated.get(stored.key) == stored and not stored.is_foreign
 
     def lacking(self, path: str) -> list[StoredObject]:

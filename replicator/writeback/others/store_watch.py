@@ -5,8 +5,8 @@ directory.
 
 Invariants:
 - One pass is bounded. It looks at the newest and the topmost directories and files, and at the others in turn.
-- Edits of the job's files are followed only if the mount covers the store. Otherwise their removal, or a change of the
-  safe checkpoint, goes to replicator.writeback.others.object_check.
+- The files of the job are followed only if the mount covers the store. Otherwise a change of the safe checkpoint goes
+  to replicator.writeback.others.object_check.
 - A directory is listed only after its status has changed.
 - Weights, directories and removals count when two passes agree: a copy may be running, or an editor saving.
 """
@@ -169,12 +169,10 @@ class StoreWatch:
         return []
 
     async def _report(self, row: StoredObject) -> None:
-        rows = list(self._transfer.objects.below(row.key)) if row.key.endswith("/") else [row]
-        for changed in reversed(rows):  # the files of a removed directory before itself
-            if self._is_followed(changed):
-                await self._arrivals.follow(changed.key, changed)
-            else:
-                await self._check([changed])
+        if self._is_followed(row):
+            await self._arrivals.follow(row.key, row)
+        elif not row.key.endswith("/"):
+            await self._check([row])
 
     async def _list(self, prefix: str, ctime_ns: int) -> list[str]:
         self._cut_short.discard(prefix)

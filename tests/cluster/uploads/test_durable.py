@@ -633,10 +633,13 @@ def test_uploads_continue_after_an_etcd_outage(nodes_own_etcd: NodeMaker, store:
 
 @pytest.mark.parametrize("publishes", [True, False])
 @pytest.mark.long
-def test_objects_deleted_by_hand_stay_deleted(
+def test_objects_deleted_by_hand_are_uploaded_again(
     nodes: NodeMaker, store: Path, publishes: bool
 ) -> None:
-    """Either the upload leader or another node notices the deletion."""
+    """Either the upload leader or another node notices the loss.
+
+    Only a cluster's first loss is sure to be noticed by `evict`: it makes the leader check all objects.
+    """
     one, two = nodes.add("a"), nodes.add("b")
     data = os.urandom(100_000)
     for name in ("f", "g"):
@@ -646,11 +649,12 @@ def test_objects_deleted_by_hand_stay_deleted(
     mount = one if publishes == (leader_of(one) == "a") else two
     mount.cli("prefetch", str(mount.path / "f"))
     (store / "f").unlink()
-    mount.cli("evict", str(mount.path / "f"), check=False)
+    assert mount.cli("evict", str(mount.path / "f"), check=False).returncode == 1
+    wait_until(lambda: (store / "f").exists(), "uploaded again")
+    wait_durable(mount, mount.path / "f")
     (store / "g").unlink()
-    wait_durable(two, two.path)
-    for top in (one.path, two.path, store):
-        assert not (top / "f").exists() and not (top / "g").exists()
+    wait_durable(two, two.path / "g")
+    assert (store / "g").read_bytes() == data
 
 
 def test_overwritten_file_is_kept_until_its_upload_ends(nodes: NodeMaker, store: Path) -> None:

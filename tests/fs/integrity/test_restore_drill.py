@@ -3,7 +3,6 @@
 import json
 import os
 import pickle
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -84,9 +83,10 @@ def test_drill_reads_everything_from_the_object_store(mount: Mount, store: Path,
     assert shown.splitlines()[-1].startswith("verified 4 files")
     # verifying one file alone does not require the files that it refers to
     assert drill(mount, run / "step-1/.metadata")[0] == 0
+    # files that are still in memory are uploaded again, but not over the bytes of another program
     damaged.unlink()
-    shutil.rmtree(run / "step-1")
-    save(run / "step-1")
+    for path in (run / "step-1").iterdir():
+        path.touch()
     mount.cli("wait", str(run), "--timeout", DEADLINE, "-q")
     assert drill(mount, run)[0] == 0
 

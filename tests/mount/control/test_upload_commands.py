@@ -56,7 +56,7 @@ def test_wait_for_a_directory(tmp_path: Path) -> None:
     run(main)
 
 
-def test_wait_fails_for_an_object_that_another_check_has_missed(tmp_path, monkeypatch) -> None:
+def test_wait_awaits_an_object_that_another_check_has_just_missed(tmp_path, monkeypatch) -> None:
     store, check = MemoryStore(), ObjectCheck.check
 
     async def check_second(self, objects, **options):
@@ -69,9 +69,10 @@ def test_wait_fails_for_an_object_that_another_check_has_missed(tmp_path, monkey
             await node.write("a", b"data")
             await node.drained()
             store.delete("a")
+            store.plan.delay(0.2, "put", times=1)
             monkeypatch.setattr(ObjectCheck, "check", check_second)
-            with pytest.raises(NoSuchFile):
-                await node.ask("wait", "a", timeout_s=DEADLINE_S)
+            assert not (await node.ask("wait", "a", timeout_s=DEADLINE_S)).timed_out
+            assert store.head("a").size == 4
 
     run(main)
 

@@ -46,7 +46,7 @@ def test_files_are_not_evicted_if_their_objects_are_missing(
     assert all((directory / name).read_bytes() == data for name, data in left.items())
 
 
-def test_a_recreated_bucket_gets_only_new_files(node: S3Mount, directory: Path) -> None:
+def test_cached_files_are_uploaded_to_a_recreated_bucket(node: S3Mount, directory: Path) -> None:
     (directory / "kept").write_bytes(b"kept")
     (directory / "lost").write_bytes(b"lost")
     node.wait_durable()
@@ -56,9 +56,9 @@ def test_a_recreated_bucket_gets_only_new_files(node: S3Mount, directory: Path) 
     (directory / "new").write_bytes(b"new")
     node.trouble("NoSuchBucket")
     node.bucket.client.create_bucket(Bucket=node.bucket.name)
+    wait_until(lambda: node.stored(directory / "kept") == b"kept", "uploaded again")
     node.wait_durable(directory / "new")
-    wait_until(lambda: "deleted files: 2," in node.cli_status(), "the warning")
-    assert node.key(directory / "kept") in node.cli_status()
-    assert node.stored(directory / "kept") is None and not (directory / "kept").exists()
+    wait_until(lambda: "deleted files: 1," in node.cli_status(), "the warning")
+    assert node.key(directory / "lost") in node.cli_status()
     assert not (directory / "lost").exists()
     node.wait_durable()

@@ -127,11 +127,11 @@ def test_stop_of_all_names_a_change_that_the_store_refuses():
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_stop_leaves_a_deleted_object_deleted(count):
+def test_stop_uploads_a_deleted_object_again(count):
     async def story(cluster):
         nodes = await stored_save(cluster, count)
-        cluster.store.delete("run/last/rank_1.pt")
         stored = contents(cluster.store)
+        cluster.store.delete("run/last/rank_1.pt")
         assert await shut_down_all(nodes) == []
         assert contents(cluster.store) == stored
 

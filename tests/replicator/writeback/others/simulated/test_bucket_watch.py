@@ -223,9 +223,10 @@ def test_wait_and_unmount_decide_like_the_watch(prefix, command, nodes, monkeypa
     async def story(cluster, members):
         await members[-1].write("notes.txt", b"ours")
         await save(members[-1], "run/step_1", "run/step_2")
+        before = objects_of(cluster)
         for key in [key for key in cluster.store._objects if key.startswith(prefix)]:
             cluster.store.delete(key)
-        expected = objects_of(cluster)
+        expected = before if prefix.endswith(".pt") else objects_of(cluster)
         for node in reversed(members):
             if command == "wait":
                 await node.ask("wait")
@@ -253,17 +254,16 @@ def test_wait_fails_for_a_file_that_was_deleted_in_the_bucket():
 @ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("prefix", ["run/step_2/b.pt", ""], ids=["a shard", "the whole bucket"])
 @pytest.mark.parametrize("seed", mostly_long(range(6), 0))
-def test_a_deletion_in_the_bucket_is_never_undone(seed, prefix, nodes):
+def test_damage_of_the_bucket_is_repaired(seed, prefix, nodes):
     async def story(cluster, members):
         await members[-1].write("notes.txt", b"ours")
         await save(members[-1], "run/step_1", "run/step_2")
         await cluster.sleep(5 * seed)
+        expected = objects_of(cluster)
         for key in [key for key in cluster.store._objects if key.startswith(prefix)]:
             cluster.store.delete(key)
-        expected = objects_of(cluster)
         await cluster.sleep(2 * MINUTE_S)
         assert await files_of(members[-1]) == expected == objects_of(cluster)
-        assert not prefix or await newest(members[-1]) == "step_1"
 
     play(story, nodes, seed=seed)
 

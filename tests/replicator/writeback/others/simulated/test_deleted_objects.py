@@ -1,18 +1,15 @@
 """Another program deletes or replaces objects. `status`, `ls` and `latest` follow the bucket. On the virtual clock."""
 
-import subprocess
 from functools import partial
 
 import pytest
 import trio
 
 from fs.storage.base import MANIFESTS
-from fs.storage.directory.store import DirectoryStore
 from mount.cli.checkpoints import latest
 from mount.cli.checkpoints.run_text import headline
 from mount.cli.status import report_lines
 from replicator.writeback.others import checkpoint_check
-from tests.replicator.writeback.simulated.test_passed_deletions import weights
 from tests.support.virtual import commands
 from tests.support.virtual.cluster import run
 from tests.support.virtual.commands import rows_of, status_of
@@ -108,16 +105,18 @@ CLAIMS = {
 
 @MOUNTS
 @pytest.mark.parametrize("command", CLAIMS)
-def test_a_checkpoint_without_a_deleted_part_is_not_durable(command, nodes):
+def test_a_deleted_object_is_not_durable_until_it_is_back(command, nodes):
     async def story(cluster, members):
         await save(members[len(members) // 2], "run/step_1", "run/step_2")
         assert await CLAIMS[command](members[-1])
         cluster.store.delete("run/step_2/b.pt")
+        cluster.store.plan.fail("put", times=-1)
         assert not await CLAIMS[command](members[-1])
-        await cluster.sleep(100)
-        assert keys_in(cluster, "run/step_2/") == ["run/step_2/a.pt"]
-        assert not await _status_claims(members[-1]) and await newest(members[-1]) == "step_1"
-        assert "deleted files: 1," in await lines_of(members[-1])
+        assert await newest(members[-1]) == "step_2"
+        cluster.store.plan.clear()
+        await cluster.until(lambda: "run/step_2/b.pt" in keys_in(cluster, "run/"))
+        await cluster.sleep(1)
+        assert await CLAIMS[command](members[-1])
 
     play(story, nodes)
 
@@ -231,7 +230,7 @@ def test_a_silent_store_delays_an_answer_only_briefly(nodes):
     play(story, nodes)
 
 
-def test_a_new_worker_leaves_a_deleted_file_deleted():
+def test_a_new_worker_uploads_a_missing_file_unasked():
     async def story(cluster, members):
         await save(node := members[0], "run/last", "run/last", names=(*SHARDS, ".metadata"))
         cluster.store.delete("run/last/.metadata")
@@ -239,51 +238,7 @@ def test_a_new_worker_leaves_a_deleted_file_deleted():
         await node.worker.ended.wait()
         await node.mount()
         await cluster.sleep(100)
-        assert "run/last/.metadata" not in keys_in(cluster, "run/")
-        assert await node.listdir("run/last") == list(SHARDS)
-        assert not headline(await status_of(node, "run/last"))[0].startswith("safe")
+        assert "run/last/.metadata" in keys_in(cluster, "run/")
+        assert "damaged" not in await lines_of(node)
 
     play(story, 1)
-
-
-@MOUNTS
-@pytest.mark.parametrize(
-    "path", ["notes.txt", "run/step_1", "run/step_2/b.pt", "run/step_2", "run"]
-)
-@pytest.mark.parametrize("command", ["wait", "evict"])
-def test_a_deletion_in_a_directory_store_is_never_undone(tmp_path, command, path, nodes):
-    def stored():
-        paths = (one.relative_to(tmp_path) for one in tmp_path.rglob("*"))
-        return sorted(str(one) for one in paths if not one.parts[0].startswith("."))
-
-    async def story(cluster):
-        cluster.store = DirectoryStore(str(tmp_path))
-        members = [await cluster.add() for _ in range(nodes)]
-        await members[-1].write("notes.txt", b"ours")
-        await save(members[-1], "run/step_1", "run/step_2")
-        subprocess.run(["rm", "-r", tmp_path / path], check=True)  # noqa: ASYNC221
-        expected = stored()
-        for node in members if command == "evict" else ():
-            await node.ask("evict", "", recursive=True)
-        await cluster.sleep(100)
-        if command == "wait":
-            await members[-1].ask("wait")
-            assert sorted(one.rstrip("/") for one in await members[0].walk()) == expected
-        assert stored() == expected
-
-    run(story, has_store=True, **({} if nodes > 1 else {"cluster": ""}))
-
-
-def test_a_part_that_is_deleted_in_the_bucket_stays_deleted():
-    async def story(cluster):
-        job = Process(await cluster.add())
-        for step in 1, 2, 3:
-            for name in "model.pt", "optimizer.pt":
-                await job.write(f"run/step_{step}/{name}", weights(step))
-            await cluster.sleep(100)
-        await job.exit()
-        cluster.store.delete(key := "run/step_3/optimizer.pt")
-        await cluster.sleep(600)
-        assert key not in cluster.store._objects
-
-    run(story, has_store=True, cluster="")
