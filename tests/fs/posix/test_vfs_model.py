@@ -11,6 +11,7 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -632,6 +633,12 @@ def _run_to_end(request: Coroutine[Any, Any, Any]) -> Any:
         return done.value
     request.close()
     raise AssertionError("a request suspended")
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    """The model calls the VFS outside of trio, and the truncation of an open file asks for the time."""
+    monkeypatch.setattr("trio.current_time", time.monotonic)
 
 
 @pytest.mark.slow
