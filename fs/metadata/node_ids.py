@@ -1,7 +1,7 @@
 """Translates between inode numbers and node ids, the numbers by which the kernel knows inodes.
 
-They differ only in a cluster, and only for some inodes (names.cache.inodes). An inode can have several
-node ids, one of which is current.
+They differ only in a cluster, and only for some inodes (replicator.cluster.names.cache.inodes). An inode can have
+several node ids, one of which is current.
 
 - Node ids (`int`) are valid on one node: `Attr.ino`, file handles, backing files, and the rows of inodes and objects.
 - Inode numbers (`InodeNumber`) are valid on all nodes: records in etcd, messages to peers, the keeper's records, and

@@ -10,7 +10,8 @@ Each change by a fenced process fails with EIO, and the files that it has open f
 
 Invariants:
 - A fence includes the children that its processes have started since, such as the command of `flock FILE COMMAND`.
-- After the end of a lease, etcd accepts no change before the fences stand (names.requests.transactions).
+- After the end of a lease, etcd accepts no change before the fences stand
+  (replicator.cluster.names.requests.transactions).
 - Fences are in the database, so a new worker has them too.
 """
 

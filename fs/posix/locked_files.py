@@ -1,8 +1,9 @@
 """The contents of locked files: a lock shows the newest version, and its end publishes the changes.
 
 A descriptor keeps its backing file, and with passthrough the kernel reads that directly. If another node has written
-since the open, the newest version has another node id (names.cache.inodes), and is copied over the old
-one. Without a lock, the old one gets only bytes that were appended (replicator.replicas.fallback.followed_files).
+since the open, the newest version has another node id (replicator.cluster.names.cache.inodes), and is copied
+over the old one. Without a lock, the old one gets only bytes that were appended
+(replicator.replicas.fallback.followed_files).
 
 Invariants:
 - Bytes that were written here and not published are never replaced.

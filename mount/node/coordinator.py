@@ -142,7 +142,10 @@ class Coordinator:
     async def import_names(
         self, directory: InodeNumber, name: bytes, *, is_deep: bool, timeout_s: float
     ) -> None:
-        """Implements names.lookup.unlisted.ImportNames. Gives up after *timeout_s* without progress."""
+        """Implements replicator.cluster.names.lookup.unlisted.ImportNames.
+
+        Gives up after *timeout_s* without progress.
+        """
         request = ImportRequest(directory, key_part(name), is_deep)
         problem = "the store, etcd or the elected node does not answer"
         with trio.move_on_after(timeout_s) as waiting:

@@ -5,8 +5,8 @@ Invariants:
   has written that version, or has published its copy.
 - Reads prefer other nodes, then the object store, then replicas that are late or could not be read recently. They
   are spread over all replicas.
-- Files are identified by node id (names.cache.inodes) on this node, and by inode number towards other
-  nodes.
+- Files are identified by node id (replicator.cluster.names.cache.inodes) on this node, and by inode number towards
+  other nodes.
 """
 
 import contextlib

@@ -1,1 +1,1 @@
-"""The etcd that the nodes run themselves: its process, its members, and its rebirth from one copy."""
+"""The etcd that the nodes run themselves: its process, its members, and its recovery from one copy."""

@@ -145,7 +145,7 @@ class ClusterReplicas:
                 case messages.HoldRequest():
                     return self.hold_server.answer(question)
                 case messages.CopyEarly():
-                    return []
+                    return []  # declines the offer of a node of 0.9.0
                 case messages.SnapshotOrder():
                     return await execute_order(cycles.snapshots.stand_in(), question)
                 case messages.CopySynced():
