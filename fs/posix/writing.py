@@ -48,7 +48,7 @@ log = logging.getLogger("ckptfs.files")
 MAPPED_NOTE, OUTSIDE_NOTE, OPENERS_NOTE = "mapped/", "outside_writers", "openers"
 POLL_S = 1.0
 MAPPING_POLL_S, POLL_PER_MAPPING_S = 0.01, 0.0005
-HEIR_POLL_S, MAPPED_HEIR_POLL_S = 0.1, 5.0
+HEIR_POLL_S, BUSY_HEIR_POLL_S = 0.1, 5.0
 CATCH_UP_S = 1.0  # a release that has to merge can take much longer
 QUIET_NS = 5 * 10**9
 RELEASES_AT_ONCE = 32
@@ -167,7 +167,8 @@ class Writing:
         note = index.note(OPENERS_NOTE)
         known = msgspec.msgpack.decode(note, type=dict[int, _Openers]) if note else {}
         for ino in open_files.writing_inodes():
-            is_known = ino in known and known[ino].writers == open_files.count_writers(ino)
+            # a release may have come after the note
+            is_known = ino in known and known[ino].writers >= open_files.count_writers(ino)
             self._openers[ino] = known[ino] if is_known else _Openers({UNKNOWN})
             self._openers[ino].due_s = -math.inf
 
@@ -502,6 +503,7 @@ class Writing:
             number = int(self._index.node_ids.ino(ino))
             is_open = any(number in holdings[pid].opened for pid in file.openers)
             is_mapped = any(number in holdings[pid].mapped for pid in file.openers)
+            is_output = False
             if is_open and len(file.openers) == 1 and self._openers.get(ino) is file:
                 on_still_open(ino)
             if not is_open and not is_mapped:
@@ -511,13 +513,13 @@ class Writing:
                     of_heirs[may_map] = await run_in_thread(
                         holdings_of_all, may_map, abandon_on_cancel=True
                     )
-                is_open, is_mapped = (number in numbers for numbers in of_heirs[may_map])
+                is_output, is_mapped = (number in numbers for numbers in of_heirs[may_map])
             if is_mapped:
                 self._open_files.note_mapping(ino)
             if is_open or not self._is_as_closed(ino, file):
                 continue
-            if is_mapped:
-                file.due_s = trio.current_time() + MAPPED_HEIR_POLL_S
+            if is_mapped or is_output:  # no request tells when that ends
+                file.due_s = trio.current_time() + BUSY_HEIR_POLL_S
             else:
                 await self._leave_to_heirs(ino, file)
 

@@ -174,6 +174,16 @@ def test_an_inherited_descriptor_is_no_writer_until_it_writes(mount, path, mode)
     assert stored(mount, path) == b"again and more"
 
 
+def test_a_file_is_finished_when_it_is_the_output_of_no_heir_any_more(mount, path):
+    with open(path, "wb", 0) as file, heir(file):
+        file.write(b"data")
+        with subprocess.Popen("cat", stdin=subprocess.PIPE, stdout=file):
+            file.close()
+            wait_until_examined(path)
+            assert state(path) == "writing"
+        assert stored(mount, path) == b"data"
+
+
 def test_a_close_finishes_no_file_that_is_still_in_use(path):
     with contextlib.ExitStack() as stack:
         names = "duplicated", "opened twice", "empty", "sized", "mapped by a child", "output"

@@ -153,7 +153,8 @@ def test_only_the_final_name_appears(tmp_path: Path, store: MemoryStore) -> None
         node.close()
 
     run(main)
-    assert keys == ["ckpt/b", "ckpt/a", "ckpt/", "latest"]
+    # A directory goes side by side with the last of its files.
+    assert (keys[0], sorted(keys[1:-1]), keys[-1]) == ("ckpt/b", ["ckpt/", "ckpt/a"], "latest")
 
 
 def test_renamed_objects_are_copied(tmp_path: Path, store: MemoryStore) -> None:
@@ -180,7 +181,8 @@ def test_renamed_objects_are_copied(tmp_path: Path, store: MemoryStore) -> None:
         node.close()
 
     run(main)
-    assert seen[:3] == [("copy", "new/one"), ("copy", "new/two"), ("put", "new/")]
+    assert seen[0] == ("copy", "new/one")
+    assert sorted(seen[1:3]) == [("copy", "new/two"), ("put", "new/")]
     assert {each for each, _ in seen[3:]} == {"delete"}
 
 

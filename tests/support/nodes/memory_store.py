@@ -43,6 +43,7 @@ from fs.storage.range_sink import RangeSink
 from tests.support.nodes.store_faults import Call, FaultPlan
 
 MAX_META_BYTES = 2048
+BODY_ARGUMENT = {"put": 0, "put_part": 2}  # after the key
 LAST_CHARACTER = "\U0010ffff"  # prefix + this character is greater than every key below the prefix
 
 
@@ -77,6 +78,9 @@ def _with_faults[Method: Callable[..., Any]](method: Method) -> Method:
         changed = args[0] if method.__name__ == "copy" else key
         made = Call(method.__name__, changed, next(self._calls))
         self.plan.before(made)
+        if (at := BODY_ARGUMENT.get(made.operation)) is not None:
+            # not under the lock: a body may wait, and on a virtual clock all calls share one thread
+            args = (*args[:at], _all_of(args[at]), *args[at + 1 :])
         with self._lock:
             result = method(self, key, *args, **options)
         self.plan.after(made, args[1] if method.__name__ == "read_into" else None)
@@ -128,8 +132,7 @@ class MemoryStore:
     # whole objects
 
     @_with_faults
-    def put(self, key: str, body: Body | bytes, meta: Meta, expect: str | None = None) -> str:
-        data = _all_of(body)
+    def put(self, key: str, data: bytes, meta: Meta, expect: str | None = None) -> str:
         self._require(key, expect)
         return self._set("put", key, data, meta, self._etag_of(data))
 
@@ -181,8 +184,7 @@ class MemoryStore:
         return upload_id
 
     @_with_faults
-    def put_part(self, key: str, upload_id: str, number: int, body: Body | bytes) -> str:
-        data = _all_of(body)
+    def put_part(self, key: str, upload_id: str, number: int, data: bytes) -> str:
         if not 1 <= number <= self.limits.max_parts:
             raise StoreRefused(f"{self.url(key)}: there is no part {number}")
         etag = self._etag_of(data)
