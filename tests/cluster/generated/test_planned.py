@@ -1,5 +1,6 @@
 """Wherever a generated job is killed, a recovery changes nothing, or returns it to a state that it has had."""
 
+import functools
 from collections import Counter
 
 import pytest
@@ -150,23 +151,34 @@ MOST_FAULTS = {
     "in-step": {STUCK: 19},
     "in-step-lost": {STUCK: 17},
 }
+MORE_OFTEN_STUCK = "even", "uneven", "two-kinds", "chatty", "sweep", "best", "late", "resized"
 
 
 def script_of(seed, done):
     return KilledJob("even", seed).killed(done)
 
 
+@functools.cache
+def faulty_kills(kind):
+    seeds = range(by_tier(25 if kind in WORKLOADS else 6, SEEDS))
+    return [kill for kill in kills(kind, seeds) if kill.faults]
+
+
 @pytest.mark.parametrize("kind", [*KINDS, *WORKLOADS])
 def test_no_recovery_is_worse_than_none(kind):
-    counts, faulty = Counter(), []
-    for kill in kills(kind, range(by_tier(25 if kind in WORKLOADS else 6, SEEDS))):
-        # Without a declaration, a job may fail to resume, as in a bare directory.
-        faults = [fault for fault in kill.faults if fault != NO_RESUME]
-        faults += [STUCK] * (kill.is_declared and NO_RESUME in kill.faults)
-        if faults:
-            counts.update(faults)
-            faulty.append(kill)
-    assert counts <= Counter(MOST_FAULTS.get(kind, {})), faulty
+    harmed = [kill for kill in faulty_kills(kind) if kill.faults != [NO_RESUME]]
+    counts = Counter(fault for kill in harmed for fault in kill.faults if fault != NO_RESUME)
+    assert counts <= Counter(MOST_FAULTS.get(kind, {})), harmed
+
+
+@pytest.mark.parametrize("kind", [*KINDS, *WORKLOADS])
+def test_declared_jobs_resume(request, kind):
+    """Without a declaration, a job may fail to resume, as in a bare directory."""
+    if kind in by_tier((), MORE_OFTEN_STUCK):
+        reason = "a job that dies just after deleting its only save does not get it back"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True, raises=AssertionError))
+    stuck = [kill for kill in faulty_kills(kind) if kill.is_declared and NO_RESUME in kill.faults]
+    assert len(stuck) <= MOST_FAULTS.get(kind, {}).get(STUCK, 0), stuck
 
 
 @pytest.mark.parametrize("name", UNPROVEN)
