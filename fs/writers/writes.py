@@ -154,7 +154,7 @@ class Writer(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-@functools.lru_cache(NAMES_CACHED)
+@functools.lru_cache(8 * NAMES_CACHED)  # each review asks for all keys of a save several times
 def role_in_job(key: str) -> str:
     """Returns a key without its ranks and steps. `seed_1/last.pt` and `seed_2/last.pt` keep different roles."""
     return " ".join((role_of(key), *jobs_in(key)))
