@@ -67,7 +67,7 @@ PARTS = {
         "--width 32 --slowdown 0.1 --initialisation-s 0 --rounds 1",
         limit_s=1200,
     ),
-    "node": Part(f"{_RACE} --workload node --mib 672", _TINY_RACE, limit_s=600),
+    "node": Part(f"{_RACE} --workload node --mib 256", _TINY_RACE, limit_s=600),
     "ranks": Part(_RANKS, _TINY_RACE, limit_s=900),
     "ranks_limited": Part(
         f"{_RANKS} --store-mb-s 100 --also 'without root'", _TINY_RACE, limit_s=900
