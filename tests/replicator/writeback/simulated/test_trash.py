@@ -528,3 +528,11 @@ def test_a_full_store_empties_the_trash_from_the_oldest(monkeypatch):
         assert await team.listed() == ["b.pt", "c.pt"]
 
     play(story)
+
+
+@pytest.mark.long
+@pytest.mark.xfail(
+    reason="a new worker does not know when it was rotated", strict=True, raises=AssertionError
+)
+def test_a_restored_run_lacks_the_checkpoint_that_a_rule_had_retained():
+    play_seed(4580, is_directory=True, is_traced=False)
