@@ -132,6 +132,8 @@ MENDED = {
 KNOWN_FAULTS = {
     "the early state of a second save stays beside the first": ("uneven", 8306, 16),
     "an open, empty marker takes a job back by several saves": ("two-kinds", 8320, 53),
+    "a finished undeclared save leaves after uneven pauses": ("uneven", 12088, 96),
+    "the lock of an undone save stays": ("locked", 12005, 25),
 }
 SEEDS = 100
 STUCK = "has a declaration, but does not resume"
