@@ -17,6 +17,7 @@ Invariant: after `look_up`, a copy on another node makes a file safer only if th
 
 import contextlib
 import errno
+import itertools
 import stat
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -42,7 +43,7 @@ from mount.protocol.errors import CommandError, NoSuchFile
 from mount.protocol.permissions import MOUNT_OWNER
 from mount.protocol.requests import ConfirmRequest, PersistRequest, StatesRequest
 from replicator.cluster.names.model.content_versions import arena_of
-from replicator.writeback.durability import DURABLE, LOCAL, REMOTE, WRITING
+from replicator.writeback.durability import DURABLE, LOCAL, REMOTE, SKIPPED, WRITING
 from replicator.writeback.others.checkpoint_check import CONFIRM_S
 
 if TYPE_CHECKING:
@@ -274,6 +275,20 @@ class Copies(CacheOwner):
                         ):  # that node may mean another version, or another name
                             self._report_not_durable(report, store)
                             report.since_ns = since_ns
+
+    async def are_skipped(self, inos: list[int]) -> bool:
+        """Returns whether another node publishes, and says that it will upload none of some files."""
+        if self._cluster is None or self._coordinator.is_publisher:
+            return False
+        numbers = map(self._cluster.names.metadata.inodes.ino, inos)
+        with trio.move_on_after(STATES_S), contextlib.suppress(CommandError):
+            for some in itertools.batched(numbers, STATES_AT_ONCE, strict=False):
+                answer = await self._coordinator.ask(StatesRequest(list(some)), user=MOUNT_OWNER)
+                states = answer.states.values() if answer else ()
+                if sum(state == SKIPPED for state, _ in states) < len(some):
+                    return False
+            return True
+        return False
 
     def _report_not_durable(self, report: FileReport, store: str) -> None:
         if report.durable and (attr := self._core.index.attr(report.ino)) is not None:

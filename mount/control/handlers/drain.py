@@ -401,10 +401,12 @@ async def _to_other_nodes(
     await node.vfs.unclosed.flush_logs()
     timeout_s = max(0.0, deadline_s - trio.current_time())
     if before_exit is None:
-        left = await cluster.handover.drain(timeout_s)
+        left = await cluster.handover.drain(timeout_s, node.copies.are_skipped)
         return DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left))
     until_published = partial(_until_published, node, cluster)
-    left, is_late = await cluster.handover.drain_for_exit(timeout_s, until_published)
+    left, is_late = await cluster.handover.drain_for_exit(
+        timeout_s, node.copies.are_skipped, until_published
+    )
     answer = DrainAnswer(first_reports(node, left), len(left), timed_out=bool(left) or is_late)
     if uploads_last(node):
         pending = await summarize_unsaved(node, "", DrainAnswer)

@@ -26,7 +26,10 @@ log = logging.getLogger("ckptfs.cluster")
 POLL_S = 0.1
 LAST_UPLOADS_S = 5.0  # limited, because the upload of a lost file never ends
 ELECTIONS_S = 30.0  # a node without files waits this long for etcd: others may need its vote
+SKIPPED_S = 10.0  # once it hears of the stop, the elected node uploads a last save after all
 CANCEL_S = 60.0  # after a drain, a node that is still mounted no longer counts as leaving
+
+type AreSkipped = Callable[[list[int]], Awaitable[bool]]  # mount.node.copies.Copies.are_skipped
 
 
 class Handover:
@@ -142,7 +145,7 @@ class Handover:
         await self._probe_holders()
         return bool(self.left())
 
-    async def drain(self, timeout_s: float) -> list[int]:
+    async def drain(self, timeout_s: float, are_skipped: AreSkipped) -> list[int]:
         """Waits until other nodes have copied this node's files. Returns those that are left (node ids)."""
         self._draining = True
         self._drains += 1
@@ -150,9 +153,7 @@ class Handover:
             await self._probe_holders()
             with trio.move_on_after(timeout_s):
                 await self._membership.refresh()
-                # no single event reports the progress of other nodes
-                while await self._has_last_copies() and await self._can_progress():  # noqa: ASYNC110
-                    await trio.sleep(POLL_S)
+                await self._await_copies(are_skipped)
                 await self._finish_uploads()
         except EtcdError as error:
             log.warning("%s", error)
@@ -161,7 +162,10 @@ class Handover:
         return list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
 
     async def drain_for_exit(
-        self, timeout_s: float, until_published: Callable[[], Awaitable[None]]
+        self,
+        timeout_s: float,
+        are_skipped: AreSkipped,
+        until_published: Callable[[], Awaitable[None]],
     ) -> tuple[list[int], bool]:
         """Like `drain`, for a node whose RAM may be erased next, as may that of all others.
 
@@ -174,7 +178,7 @@ class Handover:
         with trio.move_on_after(timeout_s) as waiting:
             while True:
                 try:
-                    await self._store_last_copies(until_published)
+                    await self._store_last_copies(are_skipped, until_published)
                     break
                 except EtcdError as error:
                     log.debug("will retry: %s", error)
@@ -186,15 +190,16 @@ class Handover:
         left = list(dict.fromkeys([*self.left(), *self.open_for_writing()]))
         return left, waiting.cancelled_caught
 
-    async def _store_last_copies(self, until_published: Callable[[], Awaitable[None]]) -> None:
+    async def _store_last_copies(
+        self, are_skipped: AreSkipped, until_published: Callable[[], Awaitable[None]]
+    ) -> None:
         membership = self._membership
         await membership.refresh()
         # Two nodes must not each rely on the other. Records arrive in order, so one of them sees that both leave.
         while not ((own := membership.members.get(self._me.name)) and own.leaving):
             await trio.sleep(POLL_S)
             await membership.refresh()
-        while await self._has_last_copies() and await self._can_progress():  # noqa: ASYNC110
-            await trio.sleep(POLL_S)
+        await self._await_copies(are_skipped)
         await until_published()
         await self._finish_uploads()
         await self.find_unsafe()  # reads the uploads of files whose other nodes leave too by now
@@ -214,9 +219,18 @@ class Handover:
         )
         return may_upload and not self.has_staying_nodes()
 
-    async def _can_progress(self) -> bool:
-        """Returns whether waiting can help: there are nodes that stay, or uploads."""
-        return self.has_staying_nodes() or await self.hurry_uploads()
+    async def _await_copies(self, are_skipped: AreSkipped) -> None:
+        """Waits for as long as that can help: there are nodes that stay, or uploads of this node's files."""
+        wanted_s = trio.current_time()
+        while await self._has_last_copies():  # no single event reports the progress of other nodes
+            is_last = not self.has_staying_nodes()
+            if is_last and not await self.hurry_uploads():
+                return
+            if not (is_last and await are_skipped(self.left())):
+                wanted_s = trio.current_time()
+            elif trio.current_time() > wanted_s + SKIPPED_S:
+                return
+            await trio.sleep(POLL_S)
 
     async def hurry_uploads(self) -> bool:
         """Ends the delays that rules ask for, as no node may stay. Returns whether uploads may be left."""

@@ -280,3 +280,23 @@ def test_a_drain_does_not_wait_for_a_file_of_which_the_node_has_only_a_record():
         assert not (answer.unsaved_count or answer.timed_out)
 
     run(story)
+
+
+def test_stop_of_all_does_not_wait_for_a_file_that_a_rule_excludes():
+    async def story(cluster):
+        nodes = await stored_save(cluster, 3)
+        await nodes[-1].write("run/scratch.key", b"only in RAM")
+        job = Process(nodes[-1])
+        for step in 1, 2, 3:
+            await job.write(f"run/step_{step}/model.pt", b"%d" % step * 70_000)
+            await cluster.sleep(30)
+        assert "run/step_3/model.pt" not in cluster.store._objects
+        await nodes[-1].write("run/result.txt", b"the last change")
+        began_s = trio.current_time()
+        assert "run/scratch.key" in await shut_down_all(nodes)
+        assert cluster.store.read("run/result.txt", 100)[0] == b"the last change"
+        assert "run/step_3/model.pt" in cluster.store._objects
+        assert trio.current_time() - began_s < LIMIT_S / 4
+
+    rules = [{"path": "*.key", "persist": "never"}, {"path": "step_*", "persist": "every 10th"}]
+    run(story, has_store=True, rules=rules)
