@@ -271,14 +271,13 @@ class StoreTargets:
 
     async def _is_rotated(self, changes: Mapping[str, Difference], target: WholeSave) -> bool:
         """Returns whether a snapshot has weights of a target under their next names."""
-
-        def has_left(file: SavedFile) -> bool:
-            keys = self._transfer.paths.keys(self._node_ids.node(file.ino))
-            return file.key not in keys and any(key in changes for key in keys)
-
         carried = set(target.carried)
         weights = await keep_if(lambda one: one.is_data and one.key not in carried, target.files)
-        return bool(await keep_if(has_left, weights))
+        return bool(await keep_if(partial(self._is_renamed, changes), weights))
+
+    def _is_renamed(self, changes: Mapping[str, Difference], file: SavedFile) -> bool:
+        keys = self._transfer.paths.keys(self._node_ids.node(file.ino))
+        return file.key not in keys and any(key in changes for key in keys)
 
     async def is_replaceable(self, target: WholeSave) -> bool:
         is_uncut = self._schedule.uncut.issuperset(self._units_of(target).values())
@@ -305,8 +304,11 @@ class StoreTargets:
                 del changes[key]
 
     def _add(self, changes: dict[str, Difference], file: SavedFile, names: tuple[str, ...]) -> None:
-        found = changes.pop(file.key, None)
+        found = changes.get(file.key)
         new = None if found is None else found.new
+        if found is not None and new is None and self._is_renamed(changes, file):
+            return  # a.h5.new leaves as a.h5 arrives
+        changes.pop(file.key, None)
         if found is not None and new and self._is_version(new.attr.ino, new.attr.version, file):
             changes[file.key] = found._replace(
                 forced=True, new=new._replace(names=new.names or names, text=new.text or file.text)

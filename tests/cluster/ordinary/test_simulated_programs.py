@@ -20,16 +20,12 @@ RARE_SEEDS += 7027, 7042, 7371
 MENDED_SEEDS = 829, 4960, 4986, 7279, 7342, 10054
 MENDED_SEEDS += 477, 592, 622, 655, 668, 960, 980, 4635, 5638, 10003
 MENDED_SEEDS += 502, 667, 672, 726, 968, 30_027, 30_039, 30_161, 31_513
+MENDED_SEEDS += 31_171, 31_226, 31_502, 31_678, 31_744
 FAULTS = {
     30_322: "the job overwrites its first save before that is safe, so the one before returns",
     31_108: "a recovery moves the synced file of a torn save aside",
-    31_171: "a renamed file keeps its old name in the store for a while",
-    31_226: "a renamed file keeps its old name in the store for a while",
-    31_502: "a renamed file keeps its old name in the store for a while",
     31_535: "a deleted output passes for the last safe checkpoint, and stays in the store",
     31_589: "inside a switch, the store has a renamed file before an earlier synced one",
-    31_678: "a job does not store the torn weights that its recovery has set aside",
-    31_744: "a job does not store the torn weights that its recovery has set aside",
     31_996: "inside a switch, the store has weights before an earlier synced file",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
