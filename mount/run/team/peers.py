@@ -90,6 +90,12 @@ class JobPeers:
         self.silent(nodes if is_new else nodes - (self.members - self.lost), POLL_S / 4)
         return nodes & (self.lost | self.refusing)
 
+    def ended(self, nodes: set[str]) -> set[str]:
+        """Returns the nodes that have left the cluster or were lost, and whose port refuses connections."""
+        if absent := nodes - (self.members - self.lost):
+            self.silent(absent, POLL_S / 4)
+        return absent & self.refusing
+
     def silent(self, nodes: Collection[str], timeout_s: float = 2 * POLL_S) -> set[str]:
         """Returns the nodes whose port takes no connection. A hanging command or a busy worker does not cause that."""
         from replicator.cluster.probes import AT_ONCE, Knock, knock_all  # slow to import

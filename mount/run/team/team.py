@@ -100,10 +100,12 @@ class Team:
             threading.Thread(target=self.meeting.mark, args=[Stage.SIGNALLED], daemon=True).start()
 
     def failed_nodes(self) -> set[str]:
-        """Returns the nodes whose commands have failed since this one has joined."""
+        """Returns the nodes whose commands have failed since this one has joined, or have died with ckptfs."""
         meeting = self.meeting
-        meeting.refresh()
-        failed = (meeting.at(Stage.FAILED) & meeting.at(Stage.MOUNTED)) - self._failed_before
+        killed = self._peers.ended(self.behind(Stage.ENDED) & meeting.at(Stage.MOUNTED))
+        meeting.refresh()  # afterwards: a node marks its last stage, and then stops
+        failed = meeting.at(Stage.FAILED) | (killed & self.behind(Stage.ENDED))
+        failed = (failed & meeting.at(Stage.MOUNTED)) - self._failed_before
         return failed - meeting.of_other_steps
 
     @property

@@ -6,13 +6,18 @@ import random
 import signal
 import stat
 import sys
+import time
 
 import pytest
 
+from fs.safety_times import LEASE_S
 from mount.config.settings import ConfigError
 from mount.run.scheduler.step import JobStep, find_step, find_tasks
 from tests.mount.run.test_alone import HOURLY, SAVE
+from tests.support.tiers import mostly_long
 from tests.support.waiting import wait_until
+
+VICTIMS = ["one run", "both runs", "one node", "both nodes"]
 
 
 def with_etcd(test):
@@ -60,6 +65,54 @@ def test_requeued_cluster_resumes_after_sigkill(site):
     assert (site.store / "torn.pt").read_text() == " " * 2_000_000  # as without ckptfs
     assert site.leftovers() == []
     assert not site.board.exists()
+
+
+@with_etcd
+@pytest.mark.parametrize("next_nodes", mostly_long(["ab", "cd"], "ab"))
+@pytest.mark.parametrize("victims", mostly_long(VICTIMS, "one run"))
+def test_next_start_follows_a_killed_run_within_two_minutes(site, victims, next_nodes):
+    script = SAVE.format(1) + 'ckptfs wait "$CKPTFS_DIR"; echo ready; await never'
+    scripts = {"a": script, "b": "echo ready; await never"}
+    tasks = site.start_step(scripts, "--kill-on-bad-exit")
+    for task in tasks:
+        task.until_printed("ready")
+    began_s = time.monotonic()
+    for task in tasks[: 1 if "one" in victims else 2]:
+        if "node" in victims:
+            task.kill_all()
+        else:
+            os.kill(task.process.pid, signal.SIGKILL)
+    for task in tasks:
+        task.wait()
+    read = 'cat "$CKPTFS_DIR/step_1/w.pt"; echo resumed'
+    tasks = site.start_step(dict.fromkeys(next_nodes, read), step=1)
+    for task in tasks:
+        task.until_printed("1\nresumed")
+    print(f"the next start took {time.monotonic() - began_s:.0f} s")
+    assert time.monotonic() - began_s < 120
+    for task in tasks:
+        task.succeeds()
+
+
+@with_etcd
+@pytest.mark.long
+@pytest.mark.parametrize("trouble", ["worker's crash", "pause"])
+def test_node_that_lives_on_stops_no_command(site, trouble):
+    script = "echo ready; await end"
+    tasks = site.start_step({"a": script, "b": script, "c": script}, "--kill-on-bad-exit")
+    for task in tasks:
+        task.until_printed("ready")
+    if trouble == "pause":
+        tasks[1].signal_all(signal.SIGSTOP)
+    else:
+        (run,) = tasks[1].node.run_dir.glob("job-*")
+        tasks[1].node.name = run.name
+        tasks[1].node.kill_worker()
+    time.sleep(2.5 * LEASE_S)
+    tasks[1].signal_all(signal.SIGCONT)
+    site.flag("end")
+    for task in tasks:
+        assert "stopping it here" not in task.succeeds()
 
 
 @with_etcd
