@@ -2,8 +2,8 @@
 
 Invariants:
 - An object is present if its ETag, or its size and checksums, are the recorded ones.
-- An object that another program has replaced is never overwritten. A file that ckptfs uploaded then counts as not
-  uploaded. A file that the mount has only read is merely outdated until the mount follows, and may be evicted.
+- An object that another program has replaced is never overwritten. A file of a save that ckptfs uploaded then counts
+  as not uploaded. Any other file is merely outdated until the mount follows, and may be evicted.
 - If a program deletes its own object from a bucket, that is never undone. About the deletion of another,
   replicator.writeback.others.bucket_watch decides.
 - Listings are used to confirm many objects with one request. An object counts as missing only after a HEAD request.
@@ -40,7 +40,7 @@ from fs.threads import run_in_thread
 from fs.types import PROVISIONAL, Attr, Source
 from replicator.writeback.context import TransferContext
 from replicator.writeback.transfer.confirmations import not_confirmed_by_listing
-from replicator.writeback.transfer.proof import KnownObject, unless_touched
+from replicator.writeback.transfer.proof import KnownObject, is_from_ckptfs, unless_touched
 
 log = logging.getLogger("ckptfs.tier")
 
@@ -69,6 +69,12 @@ class CheckResult(NamedTuple):
 
     missing: set[str]
     unknown: dict[str, StoreError]
+
+
+def is_beside_saves(row: StoredObject) -> bool:
+    """Returns whether an object is a regular file whose name and size show no part of a save."""
+    kind = kind_of(row.key, row.size, in_save=recognise(row.key) is not None)
+    return stat.S_ISREG(row.mode) and kind not in OF_SAVE
 
 
 def find_changed(
@@ -251,6 +257,10 @@ class ObjectCheck:
 
     def _is_outdated(self, found: StoredObject, answer: ObjectInfo | StoreError) -> bool:
         """Returns whether the change of an object costs the mount nothing that it has saved."""
+        is_edited = isinstance(answer, ObjectInfo) and not is_from_ckptfs(answer)
+        is_covered = (directory := as_directory(self._store)) and directory.is_covered
+        if is_edited and not is_covered and is_beside_saves(found) and self._has_name(found):
+            return True  # a user has changed config.yaml
         if not self._is_bucket:
             return is_updated_by_its_owner(self._objects, found, answer)
         if isinstance(answer, ObjectMissing):  # STOP has gone; missing weights must fail `wait`

@@ -5,8 +5,8 @@ directory.
 
 Invariants:
 - One pass is bounded. It looks at the newest and the topmost directories and files, and at the others in turn.
-- The files of the job are followed only if the mount covers the store. Otherwise a change of the safe checkpoint goes
-  to replicator.writeback.others.object_check.
+- All files of the job are followed only if the mount covers the store. Otherwise only edits beside its saves are, and a
+  change of the safe checkpoint goes to replicator.writeback.others.object_check.
 - A directory is listed only after its status has changed.
 - Weights, directories and removals count when two passes agree: a copy may be running, or an editor saving.
 """
@@ -31,6 +31,7 @@ from fs.threads import in_slices, run_in_thread
 from fs.types import PROVISIONAL, STAT_BITS
 from replicator.writeback.context import TransferContext
 from replicator.writeback.others.arrivals import Arrivals
+from replicator.writeback.others.object_check import is_beside_saves
 from replicator.writeback.transfer.proof import head_or_none
 
 log = logging.getLogger("ckptfs.discovery")
@@ -110,7 +111,8 @@ class StoreWatch:
     def _is_of_interest(self, row: StoredObject) -> bool:
         if row.version == PROVISIONAL or row.key.startswith(HIDDEN):
             return False
-        return row.key.endswith("/") or self._is_followed(row) or self._arrivals.is_kept(row)
+        is_watched = self._is_followed(row) or self._arrivals.is_kept(row) or is_beside_saves(row)
+        return row.key.endswith("/") or is_watched
 
     def _is_followed(self, row: StoredObject) -> bool:
         return (self._store.is_covered or is_plain(row.etag)) and not self._arrivals.is_kept(row)
@@ -166,12 +168,14 @@ class StoreWatch:
             not is_weights or await self._is_steady(key, plain_etag(status))
         ):
             await (self._report(row) if is_plain(row.etag) else self._check([row]))
+            if not (self._store.is_covered or is_plain(row.etag)) and is_beside_saves(row):
+                await self._arrivals.follow(key, row, is_needed=True)
         return []
 
     async def _report(self, row: StoredObject) -> None:
         if self._is_followed(row):
             await self._arrivals.follow(row.key, row)
-        elif not row.key.endswith("/"):
+        elif not row.key.endswith("/") and self._arrivals.is_kept(row):
             await self._check([row])
 
     async def _list(self, prefix: str, ctime_ns: int) -> list[str]:

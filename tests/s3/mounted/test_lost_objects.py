@@ -20,6 +20,7 @@ def test_files_are_not_evicted_if_their_objects_are_missing(
     node = own()
     (directory := node.path / "files").mkdir()
     files = {f"f{number:02}": os.urandom(5000) for number in range(40)}
+    files["f08.pt"] = files.pop("f08")  # a replaced file of another kind follows its object
     for name, data in files.items():
         (directory / name).write_bytes(data)
     node.wait_durable()
@@ -28,15 +29,15 @@ def test_files_are_not_evicted_if_their_objects_are_missing(
         node.bucket.client.delete_object(
             Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / name)}"
         )
-    node.bucket.put(node.key(directory / "f08"), b"somebody else's")
+    node.bucket.put(node.key(directory / "f08.pt"), b"somebody else's")
     node.proxy.requests.clear()
     answer = node.ask("evict", directory, recursive=True)
     assert answer.kept == len(gone) + 1 and answer.evicted == len(files) - len(gone) - 1
     assert node.proxy.count("head_object") < 15  # a listing confirms the others
     node.trouble("written by another program")
-    assert node.stored(directory / "f08") == b"somebody else's"
+    assert node.stored(directory / "f08.pt") == b"somebody else's"
     node.bucket.client.delete_object(
-        Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / 'f08')}"
+        Bucket=node.bucket.name, Key=f"{PREFIX}/{node.key(directory / 'f08.pt')}"
     )
     node.wait_durable(directory)
     # `ckptfs wait` follows the deletions, as the watch would

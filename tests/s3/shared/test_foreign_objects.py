@@ -46,7 +46,7 @@ def test_replaced_object_survives(tmp_path, action, is_saved_here, meta) -> None
             await ACTIONS[action](node)
             await until_refused_or_done(node)
             assert contents(store)["d/x"] == THEIRS
-            is_conflict = action == "chmod" or (action == "check" and is_saved_here)
+            is_conflict = action == "chmod" or (action == "check" and meta == COPIED_META)
             assert ("d/x" in node.transfer.caller.troubles) == is_conflict
             assert action != "rename" or contents(store)["e/x"] == b"first"
         node.close()

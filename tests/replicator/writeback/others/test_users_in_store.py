@@ -150,7 +150,9 @@ def test_touch_against_a_purge_is_no_change(tmp_path, use_xattrs):
         await node.drained()
         assert names_below(node.top) == ["checked", "edited", "moved", "run", "saved"]
         assert (node.top / "saved").read_bytes() == b"new"
-        assert (await node.check(node.objects.all())).missing == {"edited"}
+        assert not (await node.check(node.objects.all())).missing
+        await node.look()
+        assert [await node.read(name) for name in ("checked", "edited")] == [b"old", b"odd"]
         assert [(node.top / name).stat().st_mtime for name in ("checked", "moved")] == [5, 5]
 
     with contextlib.closing(node):

@@ -157,21 +157,22 @@ def test_a_deleted_run_goes_with_its_directories(nodes):
 
 @ALSO_IN_A_CLUSTER
 @pytest.mark.parametrize("is_evicted", [False, True], ids=["in RAM", "evicted"])
-def test_replaced_files_are_kept_while_a_node_has_them(nodes, is_evicted):
+@pytest.mark.parametrize("name", ["replaced.txt", "replaced.pt"])
+def test_only_replaced_weights_are_kept_while_a_node_has_them(nodes, is_evicted, name):
     async def story(cluster, members):
-        for key in ("deleted.txt", "replaced.txt"):
+        for key in ("deleted.txt", name):
             await members[-1].write(key, b"ours")
         await members[0].ask("wait")
         for node in members if is_evicted else ():
             await node.ask("evict", "", recursive=True)
         cluster.store.delete("deleted.txt")
         for text in (b"theirs", b"again"):
-            cluster.store.put("replaced.txt", text, {})
+            cluster.store.put(name, text, {})
             await cluster.sleep(MINUTE_S)
-            assert objects_of(cluster) == {"replaced.txt": text}
+            assert objects_of(cluster) == {name: text}
             for node in members:
-                shown = text if is_evicted else b"ours"
-                assert await files_of(node) == {"replaced.txt": shown}
+                shown = text if is_evicted or name == "replaced.txt" else b"ours"
+                assert await files_of(node) == {name: shown}
             assert "deleted files: 1," in await lines_of(members[-1])
 
     play(story, nodes)
