@@ -226,6 +226,10 @@ class StoreTargets:
                 continue
             if target.label and not is_exact and not await is_true_of_all(self._has_name, files):
                 await self._leave_out_next_save(changes, target)
+            # a.h5.new leaves as a.h5 arrives, but step_5/ must not arrive without a file that step_6/ has linked
+            saved = *target.files, *target.pointers
+            if not target.label or await is_true_of_all(self._is_done, saved):
+                files = await keep_if(lambda file: not self._is_leaving(changes, file), files)
             beside: dict[str, list[str]] = {}
             for file in files:
                 beside.setdefault(_parent(file), []).append(file.key)
@@ -279,6 +283,10 @@ class StoreTargets:
         keys = self._transfer.paths.keys(self._node_ids.node(file.ino))
         return file.key not in keys and any(key in changes for key in keys)
 
+    def _is_leaving(self, changes: Mapping[str, Difference], file: SavedFile) -> bool:
+        found = changes.get(file.key)
+        return found is not None and found.new is None and self._is_renamed(changes, file)
+
     async def is_replaceable(self, target: WholeSave) -> bool:
         is_uncut = self._schedule.uncut.issuperset(self._units_of(target).values())
         is_retained = self._differences.retention.is_used  # then each save is worth its upload
@@ -304,11 +312,8 @@ class StoreTargets:
                 del changes[key]
 
     def _add(self, changes: dict[str, Difference], file: SavedFile, names: tuple[str, ...]) -> None:
-        found = changes.get(file.key)
+        found = changes.pop(file.key, None)
         new = None if found is None else found.new
-        if found is not None and new is None and self._is_renamed(changes, file):
-            return  # a.h5.new leaves as a.h5 arrives
-        changes.pop(file.key, None)
         if found is not None and new and self._is_version(new.attr.ino, new.attr.version, file):
             changes[file.key] = found._replace(
                 forced=True, new=new._replace(names=new.names or names, text=new.text or file.text)
