@@ -27,6 +27,15 @@ FAULTS = {
     31_535: "a deleted output passes for the last safe checkpoint, and stays in the store",
     31_589: "inside a switch, the store has a renamed file before an earlier synced one",
     31_996: "inside a switch, the store has weights before an earlier synced file",
+    33_085: "inside a switch, the store has weights before an earlier synced file",
+    33_133: "inside a switch, the store has weights before an earlier synced file",
+    33_151: "inside a switch, the store has weights before an earlier synced file",
+    33_490: "inside a switch, the store has weights before an earlier synced file",
+    33_275: "a recovery sets a whole save aside, because its empty marker was open",
+    33_508: "a recovery takes back a note that was written before a later msync",
+    33_720: "a synced marker reaches the store without the synced file before it",
+    33_904: "a recovery sets finished, synced outputs aside, because all are named after one epoch",
+    33_955: "a recovery sets a synced file aside that was still open",
 }
 SEEDS = {*range(450), *RARE_SEEDS, *FAULTS, *range(SAVE_LIKE_SEEDS, SAVE_LIKE_SEEDS + 100)}
 SEEDS |= {*MENDED_SEEDS, *range(STOPPING_SEEDS, STOPPING_SEEDS + 50)}
