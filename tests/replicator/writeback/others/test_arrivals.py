@@ -101,11 +101,15 @@ def test_file_that_the_job_writes_is_never_taken_away(node, is_closed):
         if is_closed:
             await node.vfs.release(fh)
             await node.drained()
-        # tests/replicator/writeback/others/simulated/test_edited_files.py edits a closed one
-        for change in [lambda path: path.write_bytes(b"changed")] * (not is_closed) + [os.unlink]:
-            change(node.top / "notes")
-            await node.look()
-            assert await node.read("notes") == b"the job's"
+        (node.top / "notes").write_bytes(b"changed")
+        await node.look()
+        assert await node.read("notes") == (b"changed" if is_closed else b"the job's")
+        if is_closed:
+            await node.write("notes", b"the job's")
+            await node.drained()
+        os.unlink(node.top / "notes")
+        await node.look()
+        assert await node.read("notes") == b"the job's"
 
     node.play(story)
 
